@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING
 
+from corfu.errors import UnavailableError
 from corfu.messages import (
     GetServices,
     RemoveService,
@@ -38,6 +39,15 @@ async def list_services(network: Network, leader: Address) -> tuple[ServiceStatu
         found += reply.services
         if not reply.has_more:
             return found
+
+
+async def read_services(log: LogClient) -> tuple[ServiceStatus, ...]:
+    """Like `list_services`, for an open log. Raises UnavailableError."""
+    await log.tail()
+    leader = log.internals.backend.cluster.leader
+    if leader is None or (services := await list_services(log.endpoint, leader)) is None:
+        raise UnavailableError("the leader has not listed the services: it may need an upgrade")
+    return services
 
 
 async def contact_services(

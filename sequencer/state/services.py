@@ -1,4 +1,4 @@
-"""The directory's table of expected services. No I/O.
+"""The directory's table of expected services (rule `expected-until-removed`). No I/O.
 
 A row holds the error with which its service has exited, or nothing. The commands need
 `ClusterFeature.RELEASE_0_7`.

@@ -107,6 +107,10 @@ SECTIONS: dict[str, dict[str, ListedCommand]] = {
             "corfu.tools.cli.gateways.gateway:gateway",
             "Serve the log to Kafka, Kinesis and Pulsar clients.",
         ),
+        "service": ListedCommand(
+            "corfu.tools.cli.cluster.service:service",
+            "List or remove the gateways, archivers, mirrors and backups that are expected.",
+        ),
         "entry": ListedCommand(
             "corfu.tools.cli.cluster.entry:entry",
             "Show what each unit stores at OFFSET, and what a reader gets.",

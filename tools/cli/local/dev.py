@@ -12,6 +12,7 @@ import subprocess
 import sys
 import sysconfig
 import time
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -26,8 +27,11 @@ from corfu.admin.archive_settings import (
     apply_plan,
     plan_change,
 )
+from corfu.admin.services import read_services, remove_service
+from corfu.client.log_client import LogClient
 from corfu.cluster.addresses import parse_addresses
-from corfu.messages import ARCHIVERS_MAX, StatusIs
+from corfu.errors import UsageError
+from corfu.messages import ARCHIVERS_MAX, ServiceState, StatusIs
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
 from corfu.text.display import timestamp_text
 from corfu.tools.cli.common.connections import ask_replicas
@@ -343,9 +347,10 @@ async def _start(cluster: LocalCluster, change: ArchiveChange | None) -> StatusI
     """Start the cluster, and return its status, since commands may have changed its chains."""
     await cluster.start()
     await cluster.serving()
-    if change is not None:
-        settings = corfu.ClientSettings(waits_for_erasures=False)
-        async with corfu.connect(cluster.cluster, timeout=SERVING_S_MAX, settings=settings) as log:
+    settings = corfu.ClientSettings(waits_for_erasures=False)
+    async with corfu.connect(cluster.cluster, timeout=SERVING_S_MAX, settings=settings) as log:
+        await _remove_earlier_gateways(log)
+        if change is not None:
             plan = await plan_change(log, change, SERVING_S_MAX)
             if plan.new_move != plan.old_move:
                 text = "the archive is in another store: omit --store, or use corfu archive on"
@@ -353,6 +358,15 @@ async def _start(cluster: LocalCluster, change: ArchiveChange | None) -> StatusI
             await apply_plan(log, plan, SERVING_S_MAX)
     statuses = await ask_replicas(parse_addresses(cluster.cluster), 1.0)
     return max(statuses, key=lambda each: each.applied, default=None)
+
+
+async def _remove_earlier_gateways(log: LogClient) -> None:
+    """Stop expecting the gateways of an earlier run, because each run has its own options."""
+    for each in await read_services(log):
+        if each.report.kind.is_gateway and each.state is not ServiceState.RUNNING:
+            # It may have sent its first heartbeat since.
+            with suppress(UsageError):
+                await remove_service(log, each.report.kind, each.report.name)
 
 
 def _announce(cluster: LocalCluster, status: StatusIs | None, *, quiet: bool) -> None:

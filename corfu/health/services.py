@@ -1,0 +1,110 @@
+"""The problems of the gateways, archivers, mirrors and backups that a cluster expects."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+
+from msgspec.structs import asdict
+
+from corfu.messages import ServiceKind, ServiceReport, ServiceState, ServiceStatus
+from corfu.text.display import duration_text
+from corfu.text.escaping import escape_name
+from corfu.types import Address
+
+from .problems import Problem, ProblemCode
+
+STALLED_S = 30
+"""A task is reported after this long without progress."""
+
+Contacts = Mapping[Address, str | None]
+"""The result of `probe_tcp` for each contacted address."""
+
+
+def service_problems(services: Sequence[ServiceStatus], contacts: Contacts) -> Iterator[Problem]:
+    """Yield the services that are not running, make no progress, or cannot be reached."""
+    for service in services:
+        report = service.report
+        if service.state is ServiceState.RUNNING:
+            if report.task is not None and report.task.age_s >= STALLED_S:
+                text = f"{_title(report)} {state_text(service)}"
+                remedy = "read its log, and restart it if this lasts"
+                yield Problem(ProblemCode.SERVICE_STALLED, subject_of(report), text, remedy)
+            peers = [each.report for each in services if each.report.kind is report.kind]
+            yield from _address_problems(report, peers, contacts)
+        elif service.state is not ServiceState.UNKNOWN:
+            text = f"{_title(report)} {state_text(service)}"
+            yield Problem(ProblemCode.SERVICE_DOWN, subject_of(report), text, _remedy(report))
+
+
+def subject_of(report: ServiceReport) -> str:
+    """Return the subject of a service's problems."""
+    return f"{'gateway' if report.kind.is_gateway else report.kind.label} {report.name}"
+
+
+def state_text(service: ServiceStatus) -> str:
+    """Return what a service is doing, as the predicate of a sentence."""
+    silence, task = duration_text(service.silent_s), service.report.task
+    if service.state is ServiceState.FAILED:
+        return f"has exited with an error: {escape_name(service.error)}"
+    if service.state is ServiceState.STOPPED:
+        return f"was stopped {silence} ago"
+    if service.state is not ServiceState.RUNNING:
+        return f"has sent the leader no heartbeat for {silence}"
+    if task is None or task.age_s < STALLED_S:
+        return "is running"
+    text = f"has been trying to {escape_name(task.name)} for {duration_text(task.age_s)}"
+    return f"{text}: {escape_name(task.obstacle)}" if task.obstacle else text
+
+
+def _title(report: ServiceReport) -> str:
+    return f"{report.kind.noun} {escape_name(report.name)}"
+
+
+def _remedy(report: ServiceReport) -> str:
+    name = shlex.quote(escape_name(report.name))
+    if report.kind is ServiceKind.MIRROR:
+        return f"start it again, or end it permanently with corfu mirror promote {name}"
+    command = f"corfu service remove {report.kind.label} {name}"
+    return f"start it, or if it is gone permanently, run {command}"
+
+
+def _address_problems(
+    report: ServiceReport, peers: Sequence[ServiceReport], contacts: Contacts
+) -> Iterator[Problem]:
+    """Yield the addresses of a gateway that this machine cannot reach.
+
+    A listener may be meant for another network. So it is only a note if its host is unknown here,
+    or if this machine reaches the gateway otherwise, and the same listener of no other gateway.
+    """
+    is_reached = any(contacts.get(each) == "" for each in report.addresses)
+    for index, address in enumerate(report.addresses):
+        if (error := contacts.get(address, "")) == "":
+            continue
+        same = (each.addresses[index] for each in peers if index < len(each.addresses))
+        is_elsewhere = is_reached and index > 0 and all(contacts.get(e) != "" for e in same)
+        text = (
+            f"{_title(report)} takes no connection from this machine at {escape_name(str(address))}"
+        )
+        if error is None or is_elsewhere:
+            why = error or "the host is unknown here"
+            yield Problem(ProblemCode.STATUS_INCOMPLETE, subject_of(report), f"{text} ({why})")
+        else:
+            remedy = "check the firewall, and the address that it advertises"
+            code = ProblemCode.SERVICE_UNREACHABLE
+            yield Problem(code, subject_of(report), f"{text} ({error})", remedy)
+
+
+def service_json(service: ServiceStatus) -> dict[str, object]:
+    """Return a service as JSON values, without its counters."""
+    report = service.report
+    return {
+        "kind": report.kind.label,
+        "name": report.name,
+        "state": service.state.name.lower(),
+        "version": report.version or None,
+        "addresses": list(map(str, report.addresses)),
+        "silent_s": service.silent_s,
+        "task": report.task and asdict(report.task),
+        "error": service.error or None,
+    }

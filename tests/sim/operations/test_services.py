@@ -1,0 +1,317 @@
+"""The cluster expects its gateways, archivers, mirrors and backups until they are removed."""
+
+import asyncio
+from functools import partial
+
+import pytest
+from msgspec.structs import replace
+
+import corfu
+from corfu.admin.placement import retire_archivers
+from corfu.admin.services import contact_services, read_services, remove_service
+from corfu.client.services import reporting
+from corfu.errors import UsageError
+from corfu.health.services import service_problems
+from corfu.messages import (
+    SERVICES_MAX,
+    ServiceHeartbeat,
+    ServiceKind,
+    ServiceReport,
+    ServiceUpdated,
+    UnfinishedTask,
+)
+from corfu.sequencer.settings import SequencerSettings
+from corfu.tools.lab.sim.gateway.kafka_hosts import GatewayHost
+from corfu.tools.mirror.copier import Mirror
+from corfu.tools.mirror.promotion import Promotion
+from corfu.tools.mirror.state import GapError, MirrorSpec, MirrorStoppedError
+from corfu.tools.mirror.status import MirrorMonitor
+from corfu.types import Address
+from tests.sim.archive.placement import placed_archive, placed_test
+from tests.sim.backup import Source, ignore
+from tests.sim.cluster import cluster_test
+from tests.sim.gateways import Scenario, scenario_test
+from tests.sim.mirrors import catch_up, differences, opened, running, two_clusters
+
+pytestmark = pytest.mark.rule("expected-until-removed")
+
+SPEC = MirrorSpec(("a",), (), "")
+
+
+async def services(world):
+    async with await world.log() as log:
+        return await read_services(log)
+
+
+async def names(world):
+    return [each.report.name for each in await services(world)]
+
+
+async def problems(world, blocked=()):
+    async def connect(address):
+        return "no reply" if address in blocked else ""
+
+    found = await services(world)
+    return list(map(str, service_problems(found, await contact_services(found, connect))))
+
+
+async def elect_another_leader(world):
+    (leader,) = (host for host in world.replicas if host.process.core.leads)
+    leader.kill()
+    await asyncio.sleep(3)
+    leader.start()
+
+
+async def send(log, report, **fields):
+    heartbeat = ServiceHeartbeat(log.endpoint.new_request(), report, **fields)
+    await log.directory.expect(ServiceUpdated, heartbeat, log.internals.deadline(None), "report")
+
+
+@scenario_test(gateways=2, replicas=3)
+async def test_gateway_is_expected_through_elections_and_stops_until_it_is_removed(scenario):
+    gateway, log = scenario.gateways[0], await scenario.log()
+    remove = partial(remove_service, log, ServiceKind.KAFKA, "gateway1:9092")
+    await asyncio.sleep(5)
+    with pytest.raises(UsageError, match="stop it first"):
+        await remove()
+    gateway.kill()
+    await elect_another_leader(scenario)
+    await asyncio.sleep(12)
+    (problem,) = await problems(scenario)
+    assert problem.startswith("Kafka gateway gateway1:9092 has sent the leader no heartbeat")
+    assert problem.endswith("corfu service remove kafka gateway1:9092")
+    gateway.start()
+    await asyncio.sleep(10)
+    assert await problems(scenario) == []
+    gateway.stop()
+    await asyncio.sleep(5)
+    (problem,) = await problems(scenario)
+    assert "was stopped" in problem
+    await remove()
+    await elect_another_leader(scenario)
+    await asyncio.sleep(20)
+    assert (await names(scenario), await problems(scenario)) == (["gateway2:9092"], [])
+
+
+@scenario_test(gateways=3)
+async def test_gateway_at_a_new_address_replaces_exactly_one_that_has_ended(scenario):
+    await asyncio.sleep(5)
+    for gateway in scenario.gateways[:2]:
+        gateway.kill()
+    GatewayHost(scenario, "new1").start()
+    await asyncio.sleep(15)
+    assert len(await problems(scenario)) == 1
+    for name in ("new2", "new3"):
+        GatewayHost(scenario, name).start()
+    await asyncio.sleep(15)
+    assert await names(scenario) == ["gateway3:9092", "new1:9092", "new2:9092", "new3:9092"]
+    assert await problems(scenario) == []
+
+
+@scenario_test(gateways=2)
+async def test_gateway_is_reported_if_its_port_is_blocked_or_it_gets_no_replies(scenario):
+    await asyncio.sleep(5)
+    (problem,) = await problems(scenario, blocked=[Address("gateway2", 9092)])
+    assert "takes no connection from this machine at gateway2:9092" in problem
+    scenario.network.block(scenario.sequencers, [scenario.gateways[0].address])
+    await asyncio.sleep(45)
+    (problem,) = await problems(scenario)
+    assert problem.startswith("Kafka gateway gateway1:9092 has")
+    scenario.network.heal()
+    await asyncio.sleep(15)
+    assert await problems(scenario) == []
+
+
+@scenario_test(gateways=1)
+async def test_gateway_that_is_frozen_for_a_while_leaves_no_problem(scenario):
+    for _ in range(3):
+        scenario.gateways[0].pause()
+        await asyncio.sleep(40)
+        assert len(await problems(scenario)) == 1
+        scenario.gateways[0].resume()
+        await asyncio.sleep(6)
+        assert await problems(scenario) == []
+
+
+def test_killed_gateway_is_reported_before_the_upgrade_without_a_row():
+    async def check(scenario):
+        await asyncio.sleep(5)
+        scenario.gateways[0].kill()
+        scenario.gateways[1].stop()
+        await asyncio.sleep(15)
+        assert await names(scenario) == ["gateway1:9092"]
+        assert len(await problems(scenario)) == 1
+        await remove_service(await scenario.log(), ServiceKind.KAFKA, "gateway1:9092")
+        assert await names(scenario) == []
+
+    Scenario(2, sequencer=SequencerSettings(enable_all_features=False)).play(check)
+
+
+@cluster_test()
+async def test_final_error_outlasts_the_leader_but_a_failed_first_start_leaves_nothing(world):
+    async def fail(report):
+        async with reporting(await world.log(), lambda: report):
+            await asyncio.sleep(3)
+            raise OSError("no\nspace")
+
+    for name, is_expected in (("old", True), ("new", False)):
+        with pytest.raises(OSError, match="space"):
+            await fail(ServiceReport(ServiceKind.BACKUP, name, is_expected=is_expected))
+    await asyncio.sleep(1)
+    assert await names(world) == ["old"]
+    await elect_another_leader(world)
+    (problem,) = await problems(world)
+    assert problem.startswith("backup old has exited with an error: no space")
+
+
+@cluster_test()
+async def test_stop_removes_a_gateway_without_an_address_unless_it_is_the_last(world):
+    report = ServiceReport(ServiceKind.KINESIS, "any", addresses=(Address("0.0.0.0", 4567),))
+    old, new = await world.log(), await world.log()
+    for log in (old, new, old, new, old, new):
+        await send(log, report)
+        await asyncio.sleep(1)
+    assert [each.report.addresses for each in await services(world)] == [(), ()]
+    await send(old, report, is_stopping=True)
+    assert (len(await names(world)), await problems(world)) == (1, [])
+    await send(new, report, is_stopping=True)
+    assert len(await problems(world)) == 1
+
+
+@cluster_test(replicas=1)
+async def test_list_has_pages_and_limits(world):
+    log, task = await world.log(), UnfinishedTask("t", 0, "x" * 200)
+    report = ServiceReport(ServiceKind.BACKUP, "", task=task)
+    for name in ("", "a\nb", "x" * 301):
+        with pytest.raises(UsageError, match="at most 300 bytes"):
+            await send(log, replace(report, name=name))
+    for number in range(SERVICES_MAX):
+        await send(log, replace(report, name=f"{number:03}"))
+    assert await names(world) == [f"{number:03}" for number in range(SERVICES_MAX)]
+    with pytest.raises(UsageError, match="512 services"):
+        await send(log, replace(report, name="more"))
+
+
+@placed_test(archivers=3)
+async def test_archiver_is_expected_until_it_is_retired(scenario):
+    (log, _), (first, second, third) = await placed_archive(scenario, 1), scenario.archivers
+    await asyncio.sleep(10)
+    first.process._on_fatal = lambda _: None
+    first.process._fail(OSError("its folder is gone"))
+    await asyncio.sleep(1)
+    (problem,) = await problems(scenario)
+    assert problem.startswith(f"archiver {first.address} has exited with an error: its folder is")
+    await retire_archivers(log, [first.address, second.address], 10, force=True)
+    await asyncio.sleep(10)
+    second.kill()
+    await asyncio.sleep(20)
+    assert (await names(scenario), await problems(scenario)) == ([str(third.address)], [])
+
+
+def test_backup_is_expected_only_if_it_follows_and_reports_its_obstacle():
+    async def check(source):
+        await source.back_up()
+        assert await names(source) == []
+        following = asyncio.create_task((await source.writer()).follow("s3://b", ignore))
+        await asyncio.sleep(100)
+        assert await problems(source) == []
+        source.store.outages = True
+        await asyncio.sleep(70)
+        (problem,) = await problems(source)
+        assert problem.startswith("backup s3://b has been trying to add a restore point for")
+        source.store.outages = False
+        await asyncio.sleep(15)
+        assert await problems(source) == []
+        following.cancel()
+        await asyncio.sleep(12)
+        (problem,) = await problems(source)
+        assert problem.endswith("corfu service remove backup s3://b")
+
+    Source(archivers=0).play(check)
+
+
+@two_clusters
+async def test_mirror_reports_its_source_and_is_expected_until_its_promotion(east, west):
+    await (await east.log()).stream("a").append(b"copied")
+    async with running(east, west, SPEC):
+        await asyncio.sleep(70)
+        assert await problems(west) == []
+        east.network.isolate(east.sequencers[0])
+        await asyncio.sleep(40)
+        (problem,) = await problems(west)
+        assert problem.startswith("mirror east has been trying to copy records")
+        east.network.heal()
+        await asyncio.sleep(15)
+        assert await problems(west) == []
+    await asyncio.sleep(100)
+    (problem,) = await problems(west)
+    assert problem.endswith("corfu mirror promote east")
+    await Promotion(log := await west.log(), "east").run()
+    assert await names(west) == []
+    (status,) = await MirrorMonitor(log).poll()
+    assert 100 <= status.as_json()["last_lag_s"] <= 131
+    assert "after it last caught up" in status.progress
+
+
+@two_clusters
+async def test_promoted_mirror_that_still_runs_is_not_expected_again(east, west):
+    await (await east.log()).stream("a").append(b"copied")
+    mirroring = asyncio.create_task((await opened(east, west, SPEC)).run())
+    await asyncio.sleep(5)
+    await Promotion(await west.log(), "east").run()
+    with pytest.raises(MirrorStoppedError, match="was promoted"):
+        await mirroring
+    assert await names(west) == []
+
+
+async def stop_at_gap(east, west):
+    log = await east.log()
+    await log.stream("a").append(b"copied")
+    await catch_up(east, west, SPEC)
+    await log.stream("a").append(b"missed")
+    await log.trim(corfu.LATEST, force=True)
+    with pytest.raises(MirrorStoppedError, match="--skip-lost"):
+        await (await opened(east, west, SPEC)).run()
+
+
+@pytest.mark.rule("gaps-stop")
+@two_clusters
+async def test_promotion_after_a_gap_needs_consent(east, west):
+    await stop_at_gap(east, west)
+    (problem,) = await problems(west)
+    assert "mirror east has exited with an error" in problem
+    with pytest.raises(GapError, match="--accept-gap"):
+        await Promotion(log := await west.log(), "east").run()
+    assert (await MirrorMonitor(log).poll())[0].phase == "following"
+    await Promotion(log, "east", accepts_gap=True).run()
+    await Promotion(log, "east").run()
+    assert any("stopped at a gap" in each for each in await differences(west))
+
+
+@pytest.mark.rule("gaps-stop")
+@two_clusters
+async def test_skipped_gap_needs_no_further_consent(east, west):
+    await stop_at_gap(east, west)
+    async with running(east, west, SPEC, skips=True):
+        await asyncio.sleep(3)
+        assert await problems(west) == []
+    await Promotion(await west.log(), "east").run()
+
+
+@two_clusters
+async def test_new_mirror_waits_for_its_streams_and_stores_nothing_meanwhile(east, west):
+    async def waiting(name, stream):
+        mirror = Mirror(name, await east.log(), await west.log(), warn=warnings.append)
+        return asyncio.create_task(mirror.wait_for_streams(MirrorSpec((stream,), (), "")))
+
+    warnings = []
+    mistyped, early = await waiting("mistyped", "b"), await waiting("early", "a")
+    await asyncio.sleep(35)
+    assert len(warnings) == 2
+    assert ["to find its streams" in each for each in await problems(west)] == [True, True]
+    mistyped.cancel()
+    await (await east.log()).stream("a").append(b"first")
+    await early
+    await asyncio.sleep(11)
+    assert await names(west) == []
+    assert await MirrorMonitor(await west.log()).poll() == []

@@ -1,0 +1,78 @@
+"""`corfu service`: the gateways, archivers, mirrors and backups that the cluster expects."""
+
+from __future__ import annotations
+
+import click
+
+from corfu.admin.services import read_services, remove_service
+from corfu.client.log_client import LogClient
+from corfu.health.services import service_json, state_text
+from corfu.keys import Role
+from corfu.messages import ServiceKind
+from corfu.tools.cli.common.common_options import CommonOptions, common_options
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import require_role
+from corfu.tools.cli.common.tables import name_cell, plain_table, table_console
+
+_KINDS = {each.label: each for each in ServiceKind}
+
+
+@click.group(
+    epilog="""\
+\b
+Examples:
+  corfu service list
+  corfu service remove kafka 10.0.0.3:9092
+
+The cluster expects a service from its first start on, and is degraded while it is not running. A
+gateway or an archiver that starts at a new address takes the place of one that has ended. A
+promotion removes a mirror, and corfu archive retire an archiver.
+"""
+)
+def service() -> None:
+    """List or remove the gateways, archivers, mirrors and backups that are expected."""
+
+
+@service.command("list", epilog="\b\nExamples:\n  corfu service list -o json")
+@common_options
+def list_(opts: CommonOptions) -> None:
+    """List the services, and whether each one runs and makes progress."""
+    services = opts.run(read_services)
+    if opts.as_json or not services:
+        opts.report(list(map(service_json, services)), "no service is expected or running")
+        return
+    table = plain_table("kind", "name", "version", "state")
+    for each in services:
+        texts = each.report.name, each.report.version, state_text(each)
+        table.add_row(each.report.kind.label, *map(name_cell, texts))
+    table_console().print(table)
+
+
+@service.command(
+    epilog="""\
+\b
+Examples:
+  corfu service remove pulsar 10.0.0.3:6650
+  corfu service remove backup s3://bucket/shop
+"""
+)
+@click.argument("kind", type=click.Choice(list(_KINDS)))
+@click.argument("name")
+@common_options
+def remove(kind: str, name: str, opts: CommonOptions) -> None:
+    """Stop expecting a service that no longer runs.
+
+    No data is deleted, and the service is expected again if it starts.
+    """
+    require_role(Role.ADMIN, "removing a service")
+
+    async def work(log: LogClient) -> None:
+        listed = [(each.report.kind.label, each.report.name) for each in await read_services(log)]
+        if (kind, name) not in listed:
+            raise CommandError(
+                f"there is no service {kind} {name}: see corfu service list", Status.NO
+            )
+        await remove_service(log, _KINDS[kind], name)
+
+    opts.run(work)
+    opts.report({"kind": kind, "name": name}, f"{_KINDS[kind].noun} {name} is no longer expected")
