@@ -32,6 +32,7 @@ class UnitFolders:
         if not (layouts := [state.layout for state in states if state.layout is not None]):
             raise RecoveryError("no folder is that of a unit that has been in a chain")
         layout = self.layout = max(layouts, key=lambda each: each.epoch)
+        self._first_offsets = {each.epoch: each.first_offset for each in layouts}
         generation = generation_of(layout.epoch)
         if old := [s.unit for s in states if s.sealed and generation_of(s.sealed) < generation]:
             raise RecoveryError(
@@ -47,6 +48,8 @@ class UnitFolders:
                 self._members.setdefault(state.unit, []).append(folder)
         self._with_losses = [state for state in states if state.lost]
         self._closed_until = max(state.closed_until for state in states)
+        self._unproven: dict[tuple[UnitId, ...], Offset] = {}
+        """The first empty offset of each chain that is LOST for lack of proof."""
         end = max(folder.store.horizon(is_head=False) for folder in folders)
         end = max([end, *(each.end for each in layout.skipped)])
         self.offsets = Range(max(state.trim_mark for state in states), end)
@@ -70,18 +73,18 @@ class UnitFolders:
         return sorted({chain for chain, _ in found if self._members.keys().isdisjoint(chain)})
 
     def notes(self) -> list[str]:
-        """Describe why further entries may have existed."""
+        """Describe why further entries may have existed. Call this after reading the rows."""
         notes, end = [], self.offsets.end
         if missing := self.missing_units():
             notes.append(
                 f"the folders of units {ids_text(missing)} were not given. If the cluster has gone "
                 f"on with only those, the entries from offset {end:,} on are missing"
             )
-        chains = {chain for chain, _ in chain_offsets(self.layout, self.offsets)}
         notes += [
-            f"units {ids_text(chain)} missed the last epoch. If their folders are old copies, "
-            f"their entries from offset {self._closed_until_of(chain):,} on may be missing"
-            for chain in sorted(filter(self._was_left_unsealed, chains))
+            f"the folders of units {ids_text(chain)} may be old copies, so their empty offsets "
+            f"from {offset:,} on are LOST. If these are the folders with which the units last "
+            "ran, those offsets were never acknowledged: add --skip-lost"
+            for chain, offset in sorted(self._unproven.items())
         ]
         return notes + [
             f"units {ids_text(chain)} were not stopped cleanly with --sync os, so entries from "
@@ -120,25 +123,34 @@ class UnitFolders:
                 return value.entry
         # An acknowledged entry is at every unit of its chain (rules `bad-never-empty` and
         # `torn-everywhere-empty`).
-        is_unwritten = any(
-            each.store.state(offset) is State.EMPTY or offset in each.store.damage.doubtful
+        empty = [
+            each
             for each in complete
-        )
-        return b"" if is_unwritten and offset >= self._closed_until_of(chain) else None
+            if each.store.state(offset) is State.EMPTY or offset in each.store.damage.doubtful
+        ]
+        # A closed offset has an entry or a fill, so a folder without either is outdated.
+        if offset >= self._closed_until and any(self._is_final(each, offset) for each in empty):
+            return b""
+        if empty:
+            self._unproven[chain] = min(offset, self._unproven.get(chain, offset))
+        return None
 
-    def _closed_until_of(self, chain: tuple[UnitId, ...]) -> Offset:
-        """Return the offset below which an empty offset shows that a folder is outdated."""
-        if self._was_left_unsealed(chain):
-            # Rule `live-chains-close`: only the other chains were closed further.
-            return max(each.store.unit_state.closed_until for each in self._folders_of(chain))
-        return self._closed_until
+    def _is_final(self, folder: OfflineStore, offset: Offset) -> bool:
+        """Return True if a folder has any entry that was acknowledged at an offset of its chain.
 
-    def _was_left_unsealed(self, chain: tuple[UnitId, ...]) -> bool:
-        """Return True if the last epoch began without any unit of a chain."""
-        layout, own = self.layout, self._folders_of(chain)
-        is_open = any(id_ in each for each in layout.open_segment.chains for id_ in chain)
-        has_last_epoch = any(each.store.unit_state.sealed >= layout.epoch for each in own)
-        return bool(own) and not (is_open or has_last_epoch)
+        Rule `junk-needs-proof`: the folder may be a copy from before that entry's write.
+        """
+        state = folder.store.unit_state
+        own, sealed = state.layout, state.sealed
+        if own is None or state.unit not in own.segment_of(offset).chain_of(offset):
+            return False
+        # A sealed unit refuses the tokens of all earlier epochs.
+        if sealed > self.layout.epoch:
+            return True
+        if any(epoch <= sealed and offset < first for epoch, first in self._first_offsets.items()):
+            return True
+        # The salvaged log ends with this folder's last entry, and has no later write anywhere.
+        return sealed == self.layout.epoch and folder.store.local_tail >= self.offsets.end
 
 
 def _journal_bytes(folder: OfflineStore) -> int:

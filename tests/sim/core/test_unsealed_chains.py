@@ -12,13 +12,9 @@ from corfu.health.summary import down_chains
 from corfu.messages import Fill, Refused
 from corfu.sequencer.state.unsealed import unsealed_units
 from corfu.storage_units.handlers import control
-from corfu.storage_units.storage import store
-from corfu.storage_units.storage.identity import read_identity
-from corfu.storage_units.storage.offline import OfflineStore
 from corfu.tools.lab.sim.checks.recovery import wait_for_redundancy
 from corfu.tools.lab.sim.fault.address_faults import rotate_addresses
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
-from corfu.tools.recovery.unit_folders import UnitFolders
 from corfu.types import GoalId
 from tests.sim.cluster import ClusterScenario, cluster_test
 from tests.unit.sequencer.leader.term_harness import logged, until
@@ -426,25 +422,3 @@ async def test_only_copy_is_rebuilt_after_its_chain_has_continued_without_it(wor
     third.kill()
     await asyncio.sleep(2)
     assert await records(log, position) == [b"x", b"y"]
-
-
-@pytest.mark.more
-@cluster_test(**TWO_CHAINS)
-async def test_salvage_loses_no_unwritten_offset_of_a_chain_that_failed_first(world, monkeypatch):
-    # This stands for a longer outage, after which the live chain has journalled its closed_until.
-    monkeypatch.setattr(store, "_CLOSED_EVERY", 16)
-    log, _ = await with_entries_of_the_outage(world)
-    await log.append(b"y")
-    for host in world.hosts:
-        if host.running:
-            host.kill()
-    settings = world._unit_settings()
-    folders = UnitFolders(
-        [
-            OfflineStore(host.disk, read_identity(host.disk), settings, None, has_lost_power=False)
-            for host in world.units
-        ]
-    )
-    lost = [row.offset for row in folders.rows(folders.offsets.start) if row.entry is None]
-    assert not lost, f"{len(lost)} of {folders.offsets} are LOST"
-    assert "units 3, 4 missed the last epoch" in folders.notes()[0]
