@@ -87,7 +87,10 @@ _REDIRECT_S = 0.5
 """How long a stopping replica tells clients about its successor, which saves them a timeout."""
 
 _DOUBT_TEXTS = {
-    AcceptorDoubt.BLANK: "the folder is new: this replica asks the others before it votes",
+    AcceptorDoubt.BLANK: (
+        "the folder is new: this replica asks the others before it votes, and in a new cluster "
+        "also waits for a storage unit"
+    ),
     AcceptorDoubt.JOINING: (
         "the folder is new: this replica votes once it is a member (corfu sequencer add or replace)"
     ),

@@ -155,7 +155,12 @@ from .handlers.maintenance import MaintenanceHandler
 from .handlers.mirrors import MirrorHandler
 from .handlers.network import NetworkHandler
 from .handlers.open_tokens import OpenGrant
-from .handlers.outdated_state import OutdatedStateGuard, is_from_later_layout
+from .handlers.outdated_state import (
+    LOST_OWN_STATE,
+    OutdatedStateGuard,
+    is_from_later_layout,
+    units_ahead,
+)
 from .handlers.queue_calls import QueueCallHandler
 from .handlers.relay import RelayHandler
 from .handlers.requests import LeaderRequests, RejectedError, RequestHandler
@@ -755,6 +760,22 @@ class ReplicaCore:
         host_down = paxos.is_silent(unit.address.host, now, self._settings.host_dead_s)
         return self.tracker.is_dead(unit, now, self.state.replicas, paxos.id, host_down=host_down)
 
+    def units_ahead(self) -> list[UnitId]:
+        """Return the units that report an epoch which the applied state has not assigned."""
+        return units_ahead(self.state, self.tracker)
+
+    def may_found_cluster(self) -> bool:
+        """Return True if some units have replied, none with a later epoch, and the rest are down.
+
+        Rule `units-confirm-new-cluster`.
+        """
+        if ahead := self.units_ahead():
+            self._paxos.alarm(f"units {ahead} know a later epoch: {LOST_OWN_STATE}")
+            return False
+        units = known_units(self.state)
+        silent = [unit for unit in units if self.tracker.last_reply(unit) is None]
+        return len(silent) < len(units) and all(map(self.tracker.is_missing, silent))
+
     @property
     def probe_overdue_since(self) -> float | None:
         """The earliest time from which a unit's probe reply is overdue; None if none is pending."""
@@ -873,6 +894,7 @@ class ReplicaCore:
         update()
         if self.tracker.change_count != change_count:
             self._update_outage(now)
+            self._paxos.on_units_changed(now)
             self._out.notify(UnitsChanged())
 
     def _update_outage(self, now: float) -> None:
@@ -1089,6 +1111,9 @@ class ReplicaCore:
                 return TimesAre(message.request, self.epoch_times.to_messages(now))
             case GetReasons():
                 return ReasonsAre(message.request, self.epoch_times.reasons)
+            case GetState() if self._paxos.divergence.diverged_at is not None:
+                # A new replica must not be formatted with this state.
+                return NotLeader(message.request, self.state.active.epoch, None)
             case GetState():
                 slot, state = self._paxos.catchup.offer(Slot(0), now)
                 return StateIs(message.request, self.state.cluster, slot, state)

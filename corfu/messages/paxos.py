@@ -2,9 +2,14 @@
 
 A replica is identified by (id, incarnation). Both ends of every message are named and checked.
 Values are encoded commands of the state machine, and are opaque at this level.
+
+`applied_hash` has one element once the features of release 0.7 are enabled. Until then it is empty
+and takes no bytes, so that replicas of release 0.6 can decode the message.
 """
 
 from __future__ import annotations
+
+from typing import ClassVar
 
 from msgspec import Struct
 
@@ -12,6 +17,7 @@ from corfu.keys import Role
 from corfu.messages.kinds import Message, numbered
 from corfu.types import (
     Ballot,
+    Epoch,
     Incarnation,
     ReplicaId,
     Slot,
@@ -20,10 +26,18 @@ from corfu.types import (
 
 
 class PaxosMessage(Message, frozen=True):
-    """Base class of the Paxos messages, numbered 96 to 127. Its fields identify the sender."""
+    """Base class of the Paxos messages. Its fields identify the sender."""
 
     replica: ReplicaId
     incarnation: Incarnation
+
+
+class AppliedHash(Struct, frozen=True):
+    """A replica's applied slot, with the hash chain's value and the active epoch at that slot."""
+
+    slot: Slot
+    hash: int
+    epoch: Epoch
 
 
 @numbered(96, Role.SERVER)
@@ -36,6 +50,7 @@ class PreVote(PaxosMessage, frozen=True):
 
     formatted: int
     ballot: Ballot
+    applied_hash: tuple[AppliedHash, ...] = ()
 
 
 @numbered(97, Role.SERVER)
@@ -45,6 +60,7 @@ class PreVoted(PaxosMessage, frozen=True):
     ballot: Ballot
     granted: bool
     promised: Ballot
+    applied_hash: tuple[AppliedHash, ...] = ()
 
 
 @numbered(98, Role.SERVER)
@@ -54,6 +70,7 @@ class Prepare(PaxosMessage, frozen=True):
     formatted: int
     ballot: Ballot
     from_slot: Slot
+    applied_hash: tuple[AppliedHash, ...] = ()
 
 
 class OpenSlot(Struct, frozen=True):
@@ -74,11 +91,14 @@ class Promise(PaxosMessage, frozen=True):
     have lost earlier promises and votes, and only reports what it still has.
     """
 
+    omits_empty_last_field: ClassVar[bool] = True
+
     ballot: Ballot
     snapshot: Slot
     chosen_until: Slot
     doubt: bool
     accepted: tuple[OpenSlot, ...]
+    applied_hash: tuple[AppliedHash, ...] = ()
 
 
 @numbered(100, Role.SERVER)
@@ -90,12 +110,20 @@ class Accept(PaxosMessage, frozen=True):
     value: bytes
 
 
+@numbered(570, Role.SERVER)
+class HashedAccept(Accept, frozen=True):
+    """An `Accept` with `applied_hash`, for which its encoding has no room."""
+
+    applied_hash: tuple[AppliedHash, ...]
+
+
 @numbered(101, Role.SERVER)
 class Accepted(PaxosMessage, frozen=True):
     """Phase 2b. The vote is durable before this message is sent."""
 
     ballot: Ballot
     slot: Slot
+    applied_hash: tuple[AppliedHash, ...] = ()
 
 
 @numbered(102, Role.SERVER)
@@ -134,13 +162,15 @@ class Heartbeat(PaxosMessage, frozen=True):
     ballot: Ballot
     round: int
     chosen_until: Slot
+    applied_hash: tuple[AppliedHash, ...] = ()
 
 
 @numbered(104, Role.SERVER)
 class HeartbeatAck(PaxosMessage, frozen=True):
     """Reply to `Heartbeat`: the sender's promised ballot is exactly `ballot`.
 
-    `digest` is the digest of its state as of `digest_slot`, for comparison between replicas.
+    `digest` is its hash chain's value at `digest_slot`. Before that chain begins, the slot is
+    `NO_DIGEST_SLOT`, because release 0.6 sends and expects a digest of the state here.
     `units` is its view of the units. An empty `units` means that the sender is idle and waits
     longer than usual for the next heartbeat, so the leader may slow down.
     """
@@ -151,6 +181,30 @@ class HeartbeatAck(PaxosMessage, frozen=True):
     digest_slot: Slot
     digest: int
     units: tuple[UnitView, ...]
+
+
+NO_DIGEST_SLOT = Slot(2**64 - 1)
+"""A slot at which no leader of release 0.6 has a digest to compare."""
+
+
+@numbered(571, Role.SERVER)
+class Diverged(PaxosMessage, frozen=True):
+    """Notice that the sender has another hash chain than a replica with `hash` at `slot`.
+
+    `own` is the sender's position, with the hash 0 if its hash chain has not begun.
+    """
+
+    slot: Slot
+    hash: int
+    own: AppliedHash
+
+
+@numbered(572, Role.SERVER)
+class StopVoting(PaxosMessage, frozen=True):
+    """A leader's decision that every replica with `hash` at `slot` has diverged."""
+
+    slot: Slot
+    hash: int
 
 
 @numbered(107, Role.SERVER)
@@ -175,6 +229,7 @@ class Catchup(PaxosMessage, frozen=True):
     """Replica to replica: request the chosen values starting at `from_slot`."""
 
     from_slot: Slot
+    applied_hash: tuple[AppliedHash, ...] = ()
 
 
 class ChosenValue(Struct, frozen=True):
@@ -193,7 +248,10 @@ class Chosen(PaxosMessage, frozen=True):
     `GetImage`.
     """
 
+    omits_empty_last_field: ClassVar[bool] = True
+
     snapshot_slot: Slot
     snapshot: bytes
     values: tuple[ChosenValue, ...]
     chosen_until: Slot
+    applied_hash: tuple[AppliedHash, ...] = ()

@@ -1,8 +1,8 @@
 """Keeps a blank or restored replica from acting as a second cluster (rule `no-second-cluster`).
 
 No I/O. Paxos cannot detect a lost folder if no other replica has to vote: the only member of an old
-state elects itself, and so do two replicas of three that were both formatted again. The units can,
-because they know a later epoch, and refuse to be sealed by such a leader.
+state elects itself, and so do two replicas of three that were both restored. The units can, because
+they know a later epoch, and refuse to be sealed by such a leader.
 """
 
 from __future__ import annotations
@@ -11,9 +11,15 @@ from corfu.cluster.generations import generation_of
 from corfu.messages import DeclareLoss, Message, Probed, SetGoal
 from corfu.sequencer.state.model import ReplicaState
 from corfu.sequencer.units.tracker import UnitTracker, known_units
-from corfu.types import Address
+from corfu.types import Address, UnitId
 
 from .context import Handler, HandlerContext
+
+LOST_OWN_STATE = (
+    "the sequencer has lost its own state. Keep the units' folders, which hold the log. If the "
+    "cluster has added replicas, and a majority is intact, replace this one with corfu sequencer "
+    "replace. Otherwise see corfu recover --help, and try corfu recover replicas first"
+)
 
 _REMEDIES = (SetGoal, DeclareLoss)
 """The requests that a leader may need before it can create an epoch."""
@@ -31,6 +37,12 @@ def is_from_later_layout(probed: Probed, state: ReplicaState) -> bool:
         and generation_of(probed.epoch) == generation_of(state.last_epoch)
         and all(unit.incarnation != probed.incarnation for unit in state.active.units)
     )
+
+
+def units_ahead(state: ReplicaState, tracker: UnitTracker) -> list[UnitId]:
+    """Return the units of a state that report an epoch which it has not assigned."""
+    replies = filter(None, map(tracker.last_reply, known_units(state)))
+    return [each.probed.unit for each in replies if each.probed.epoch > state.last_epoch]
 
 
 class OutdatedStateGuard:
@@ -56,8 +68,7 @@ class OutdatedStateGuard:
         if state.active.leader.ballot == self._core.ballot:
             # The units have accepted this term's seals.
             return True
-        replies = filter(None, map(self._tracker.last_reply, known_units(state)))
-        if any(reply.probed.epoch > state.last_epoch for reply in replies):
+        if units_ahead(state, self._tracker):
             return False
         has_other_voters = len(state.replicas) > 1 and state.active.epoch > 0
         return has_other_voters or isinstance(message, _REMEDIES)

@@ -16,6 +16,7 @@ from corfu.cluster.layout import Layout, Leader, Unit
 from corfu.cluster.placement import Chain, Move
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.messages import Install, Installed, Probed, Reason, Refused, Seal, Sealed
+from corfu.sequencer.handlers.outdated_state import LOST_OWN_STATE
 from corfu.sequencer.state.commands import has_skipped
 from corfu.sequencer.state.copies import copies_of
 from corfu.sequencer.state.machine import successor
@@ -44,7 +45,7 @@ from .placement import PlacementRepair, with_move
 from .restored_folder import find_forgotten_state
 from .retained import RetainedTracker
 from .return_grace import ReturnGrace
-from .seal_check import LOST_OWN_STATE, seal_problems
+from .seal_check import seal_problems
 from .space_monitor import SpaceMonitor
 
 _PLAN_POLL_S = 0.02

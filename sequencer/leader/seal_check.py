@@ -12,14 +12,9 @@ from typing import NamedTuple
 from corfu.cluster.layout import Layout, Segment
 from corfu.config import BLOCK_OFFSETS
 from corfu.messages import Block, Sealed
+from corfu.sequencer.handlers.outdated_state import LOST_OWN_STATE
 from corfu.sequencer.state.model import ReplicaState
 from corfu.types import Offset, UnitId
-
-LOST_OWN_STATE = (
-    "the sequencer has lost its own state. Keep the units' folders, which hold the log. If the "
-    "cluster has added replicas, and a majority is intact, replace this one with corfu sequencer "
-    "replace. Otherwise see corfu recover --help, and try corfu recover replicas first"
-)
 
 
 class SealProblem(NamedTuple):

@@ -108,7 +108,7 @@ class CatchupHandler:
         self._asked_at = now
         self._asked = context.request()
         ask = Catchup(self._asked, context.id, context.incarnation, Slot(context.applied + 1))
-        context.send_to(source, ask)
+        context.send_to(source, context.with_hash(ask))
 
     def was_asked_for(self, message: Chosen) -> bool:
         """Return True if the message replies to the latest catch-up request."""

@@ -6,8 +6,12 @@ import enum
 import random
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from corfu.cluster.layout import Replica
 from corfu.messages import (
+    Accept,
+    HashedAccept,
     Message,
     Nack,
     PaxosMessage,
@@ -17,7 +21,7 @@ from corfu.sequencer.events import Alarm, PendingEffects
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.membership import joining_replicas
 from corfu.sequencer.state.model import ReplicaState
-from corfu.types import Address, Ballot, Incarnation, ReplicaId, RequestId, Slot
+from corfu.types import Address, Ballot, Incarnation, ReplicaId, RequestId, Slot, UnitId
 
 from .acceptor import AcceptedRecord, PromisedRecord
 from .learner import AppliedSlot
@@ -60,6 +64,14 @@ class PaxosHost(Protocol):
     @property
     def probe_overdue_since(self) -> float | None:
         """The time from which a storage unit's probe reply is overdue; None if none is."""
+        ...
+
+    def units_ahead(self) -> list[UnitId]:
+        """Return the units that report an epoch which the applied state has not assigned."""
+        ...
+
+    def may_found_cluster(self) -> bool:
+        """Return True if the storage units report that they have served no other replicas."""
         ...
 
     def unit_views(self, now: float) -> tuple[UnitView, ...]:
@@ -139,6 +151,8 @@ class PaxosContext:
         self.learner = restored.learner
         self.votes = restored.votes
         self.phase = PaxosPhase.FOLLOWING
+        self.diverged_at: Slot | None = None
+        """The slot whose hash a leader has rejected. The process then never votes again."""
         self.leader: ReplicaId | None = None
         self.leader_heard_at = now
         self.waits_longer = False
@@ -211,7 +225,8 @@ class PaxosContext:
         """Whether this replica's promises and votes count."""
         # A replica votes only once its applied state admits it. It then knows everything that was
         # chosen before it joined.
-        return self.acceptor.votes and self.is_in_cluster(self.id, self.incarnation)
+        is_intact = self.acceptor.votes and self.diverged_at is None
+        return is_intact and self.is_in_cluster(self.id, self.incarnation)
 
     def has_room(self, body_bytes: int) -> bool:
         """Return True if the journal has room for a vote of this size; if not, none is cast."""
@@ -272,6 +287,7 @@ class PaxosContext:
 
     def send(self, to: ReplicaId, message: PaxosMessage, *, ordered: bool = True) -> None:
         """Send a message to a member, which may be this replica, or to a joining replica."""
+        message = self.with_hash(message)
         for known in self.state.replicas:
             if known.id == to:
                 self._out.send(self.address_of(known), message, ordered=ordered)
@@ -279,6 +295,16 @@ class PaxosContext:
         for known in self.joining:
             if known.id == to:
                 self._out.send(known.address, message, ordered=ordered)
+
+    def with_hash(self, message: PaxosMessage) -> PaxosMessage:
+        """Return a message with this replica's `applied_hash`, once the hash chain has begun."""
+        own = self.learner.applied_hash
+        if own.hash and hasattr(message, "applied_hash"):
+            return replace(message, applied_hash=(own,))
+        if own.hash and isinstance(message, Accept):
+            sender = message.request, message.replica, message.incarnation
+            return HashedAccept(*sender, message.ballot, message.slot, message.value, (own,))
+        return message
 
     def address_of(self, known: Replica) -> Address:
         """Return a replica's current address, which differs from the listed one if it moved."""

@@ -90,7 +90,10 @@ class Election:
             return
         context.waits_longer = False
         context.timeout_at = now + context.random_timeout()
-        if context.acceptor.votes:
+        if context.diverged_at is not None:
+            # It only waits for Expelled, which is the reply to a PreVote after its replacement.
+            self._start_pre_vote(now)
+        elif context.acceptor.votes:
             # Otherwise the attempt that it has promised is still waiting for this disk.
             if context.is_promise_durable:
                 self._start_pre_vote(now)
@@ -275,6 +278,10 @@ class Election:
         first_slot, others = RESTORED_SLOT if is_restored else 0, len(context.others)
         if not may_vote_again(attempt.promises, others, blank=blank, first_slot=first_slot):
             return
+        majority_intact = majority_without_doubt(attempt.promises, others)
+        # Rule `units-confirm-new-cluster`: most replicas may have been formatted again.
+        if blank and not (majority_intact or self._node.host.may_found_cluster()):
+            return
         if attempt.promises:
             # Votes below the others' snapshots are discarded. The chosen values themselves must be
             # durable here before this acceptor may answer for those slots.
@@ -289,7 +296,6 @@ class Election:
         # ensure. If too few are without doubt, no vote was forgotten under any membership, since a
         # torn record was never acknowledged. Waiting would then block forever, because no other
         # replica votes.
-        majority_intact = majority_without_doubt(attempt.promises, len(context.others))
         # In a cluster of even size, a majority of the others may be less than a quorum.
         doubtful = len(attempt.promises) - attempt.votes()
         waits = majority_intact and (blank or others - doubtful >= context.quorum)

@@ -1,6 +1,9 @@
 """The Paxos learner, which applies chosen values in slot order, without gaps.
 
 No I/O. It holds the applied state, and enough recent values to let lagging replicas catch up.
+
+It also extends the *hash chain* with each slot. The hash is a row of the directory, so snapshots
+and images contain it, and a restart computes it again from the journal.
 """
 
 from __future__ import annotations
@@ -8,16 +11,18 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from msgspec import Struct
+from xxhash import xxh3_64_intdigest
 
+from corfu.cluster.features import ClusterFeature
 from corfu.cluster.layout import Replica
-from corfu.messages import ChosenValue
+from corfu.messages import AppliedHash, ChosenValue
 from corfu.sequencer.state.commands import apply_command
-from corfu.sequencer.state.directory import Directory
+from corfu.sequencer.state.directory import HASH_CHAIN, Directory, Kind
 from corfu.sequencer.state.model import ApplyResult, ReplicaState, decode
 from corfu.types import Slot
 
-DIGEST_SLOTS = 1000
-"""Interval, in slots, at which replicas take a digest of their state to compare."""
+STATE_DIGEST_SLOTS = 1000
+"""Interval at which the hash chain includes the state, which is too slow to encode at each slot."""
 
 
 class AppliedSlot(Struct, frozen=True):
@@ -39,7 +44,8 @@ class Learner:
         self.applied = applied
         self.reconfigured_at = Slot(0)
         """The slot of the last membership change that this process has applied or installed."""
-        self._take_digest()
+        self._hashes = {applied: self._hash}
+        """The hash at each slot of `_kept`, and at the slot before them."""
         self._keep_slots = keep_slots
         self._kept: dict[Slot, bytes] = {}
         self._waiting: dict[Slot, bytes] = {}
@@ -49,6 +55,19 @@ class Learner:
     def value(self, slot: Slot) -> bytes | None:
         """Return the chosen value of a slot, if it is known and still retained."""
         return self._kept.get(slot, self._waiting.get(slot))
+
+    @property
+    def _hash(self) -> int:
+        return self.directory.number(Kind.OWN, HASH_CHAIN)
+
+    @property
+    def applied_hash(self) -> AppliedHash:
+        """The end of the hash chain. The hash is 0 until the chain begins."""
+        return AppliedHash(self.applied, self._hashes[self.applied], self.state.active.epoch)
+
+    def hash_at(self, slot: Slot) -> int | None:
+        """Return the hash at a slot, if that is applied and still retained."""
+        return self._hashes.get(slot)
 
     def learn(self, slot: Slot, value: bytes) -> list[AppliedSlot]:
         """Record that `value` is chosen at `slot`; return the slots applied as a result.
@@ -72,17 +91,25 @@ class Learner:
             self._drop_waiting_if_reconfigured(replicas)
             self._kept[following] = chosen
             self._kept.pop(Slot(following - self._keep_slots), None)
-            if following % DIGEST_SLOTS == 0:
-                self._take_digest()
+            self._hashes.pop(Slot(following - self._keep_slots - 1), None)
             done.append(AppliedSlot(following, chosen, outcome))
         return done
 
     def _apply(self, slot: Slot, value: bytes) -> ApplyResult:
         self.state, outcome = apply_command(self.state, self.directory, slot, decode(value))
+        # Replicas of release 0.6 write no such row, and all directories must be equal.
+        if self.directory.is_enabled(ClusterFeature.RELEASE_0_7):
+            self._extend_hash_chain(slot, value)
+        self._hashes[slot] = self._hash
         return outcome
 
-    def _take_digest(self) -> None:
-        self.digest_slot, self.digest = self.applied, self.state.digest() ^ self.directory.digest
+    def _extend_hash_chain(self, slot: Slot, value: bytes) -> None:
+        """Hash a value with its effects, which also reveals a replica that applied it wrongly."""
+        # The directory's digest includes the previous hash.
+        seed = self.directory.digest
+        if not self._hash or slot % STATE_DIGEST_SLOTS == 0:
+            seed ^= self.state.digest()
+        self.directory.put_number(Kind.OWN, HASH_CHAIN, xxh3_64_intdigest(value, seed) or 1)
 
     def install(self, slot: Slot, state: ReplicaState, directory: Directory) -> None:
         """Replace the state and directory with a snapshot as of `slot`, above `applied`."""
@@ -91,7 +118,7 @@ class Learner:
         self.state = state
         self.applied = slot
         self.directory = directory
-        self._take_digest()
+        self._hashes = {slot: self._hash}
         self._kept.clear()
         self._waiting = {s: v for s, v in self._waiting.items() if s > slot}
         self._drop_waiting_if_reconfigured(replicas)

@@ -14,11 +14,14 @@ from corfu.cluster.layout import Replica
 from corfu.config import HUNG_S
 from corfu.errors import WireError
 from corfu.messages import (
+    NO_DIGEST_SLOT,
     Accept,
     Accepted,
     Catchup,
     Chosen,
+    Diverged,
     Expelled,
+    HashedAccept,
     Heartbeat,
     HeartbeatAck,
     Nack,
@@ -27,6 +30,7 @@ from corfu.messages import (
     PreVote,
     PreVoted,
     Promise,
+    StopVoting,
     TakeOver,
 )
 from corfu.sequencer.events import FolderOutdated, PendingEffects, ReplicaRemoved, TermStarted
@@ -38,6 +42,7 @@ from corfu.types import Address, Ballot, Incarnation, ReplicaId, RequestId, Slot
 from .acceptor import AcceptorDoubt
 from .catchup import CatchupHandler
 from .context import TERM_PHASES, VOTES_BYTES_MAX, PaxosContext, PaxosHost, PaxosPhase
+from .divergence import DivergenceDetector
 from .election import ROUNDS_PER_SLOT, Election
 from .learner import AppliedSlot
 from .proposer import ElectionAttempt, ProposalCallback
@@ -137,6 +142,7 @@ class PaxosNode:
         self._vote_handler = VoteHandler(self._context, self._catchup, self)
         self._election = Election(self._context, self._catchup, self._vote_handler, self, now)
         self._term = PaxosTerm(self._context, self._catchup, self._vote_handler, self)
+        self.divergence = DivergenceDetector(self._context, self._term, self)
         self.foreign = 0
         """The number of messages received from replicas that are not in the cluster."""
         self.joined_at = now
@@ -153,6 +159,7 @@ class PaxosNode:
             Prepare: self._vote_handler.on_prepare,
             Promise: self._election.on_promise,
             Accept: self._vote_handler.on_accept,
+            HashedAccept: self._vote_handler.on_accept,
             Accepted: self._on_accepted,
             Nack: self._on_nack,
             Heartbeat: self._on_heartbeat,
@@ -160,6 +167,8 @@ class PaxosNode:
             Catchup: self._catchup.on_catchup,
             TakeOver: self._on_take_over,
             Expelled: self._on_expelled,
+            Diverged: self.divergence.on_diverged,
+            StopVoting: self.divergence.on_stop_voting,
         }
 
     # Interface for the replica.
@@ -285,6 +294,10 @@ class PaxosNode:
         """Return a new, unique request id."""
         return self._context.request()
 
+    def alarm(self, text: str) -> None:
+        """Raise an alarm, once per distinct text."""
+        self._context.alarm(text)
+
     def address_of(self, replica: Replica) -> Address:
         """Return a replica's current address, which differs from the listed one if it moved."""
         return self._context.address_of(replica)
@@ -358,6 +371,10 @@ class PaxosNode:
         self._context.votes.release(slot)
         self._election.try_end_doubt(now)
 
+    def on_units_changed(self, now: float) -> None:
+        """Handle a probe's result, for which the replicas of a new cluster wait."""
+        self._election.try_end_doubt(now)
+
     def step_down(self, now: float, *, rest_s: float = 0.0) -> None:
         """Stop leading or campaigning, and delay the next election by an extra `rest_s`."""
         context = self._context
@@ -397,7 +414,7 @@ class PaxosNode:
         self.heard_at[message.replica] = now
         self._hosts[message.replica] = sender.host
         self._context.heard_from(message.replica, sender)
-        if not self._is_valid(message):
+        if not (self._is_valid(message) and self.divergence.admits(message, now)):
             return
         if isinstance(message, Chosen):
             self._catchup.on_chosen(message, sender, now)
@@ -436,7 +453,8 @@ class PaxosNode:
                     context.send_to(gone.address, reply)
                 return
         if isinstance(message, Catchup):
-            if any(each.incarnation == message.incarnation for each in context.joining):
+            is_joining = any(each.incarnation == message.incarnation for each in context.joining)
+            if is_joining and self.divergence.admits(message, now):
                 self._catchup.on_catchup(message, now)
         elif is_only_replica(self.state, context.id):
             self._check_only_replica(message, sender)
@@ -481,6 +499,7 @@ class PaxosNode:
             isinstance(message, Chosen)
             and self._catchup.was_asked_for(message)
             and self._is_valid(message)
+            and self.divergence.admits(message, now)
         ):
             self._catchup.on_chosen(message, sender, now)
 
@@ -538,6 +557,7 @@ class PaxosNode:
         self._catchup.learn_from_heartbeat(message, now)
         # An acceptor in doubt may have forgotten a higher promise, so it acknowledges no leader.
         if context.may_vote:
+            own = context.learner.applied_hash
             ack = HeartbeatAck(
                 message.request,
                 context.id,
@@ -545,8 +565,8 @@ class PaxosNode:
                 message.ballot,
                 message.round,
                 context.applied,
-                context.learner.digest_slot,
-                context.learner.digest,
+                own.slot if own.hash else NO_DIGEST_SLOT,
+                own.hash,
                 # An empty list of units announces the longer timeout. An idle leader misses no
                 # unit, and any other leader sends its next heartbeat soon.
                 () if context.waits_longer else self.host.unit_views(now),

@@ -201,6 +201,12 @@ class PaxosTerm:
         """Return True if a replica has promised this ballot, which ended its earlier terms."""
         return replica == self._context.id or replica in self._acked_at
 
+    def is_applied_by_majority(self, slot: Slot) -> bool:
+        """Return True if a majority has applied a slot, with the same hash as this leader."""
+        context = self._context
+        agreeing = sum(self._acked_applied.get(each.id, -1) >= slot for each in context.others)
+        return 1 + agreeing >= context.quorum
+
     def follower_lags(self) -> dict[ReplicaId, float]:
         """Return for how many seconds each lagging follower has reported that it lacks a slot."""
         return {
@@ -345,11 +351,6 @@ class PaxosTerm:
             self._node.host.record_unit_views(message.replica, message.units, now)
         elif message.round == self.heartbeat_round and context.state.active.units:
             self._waiting_longer.add(message.replica)
-        learner = context.learner
-        if message.digest_slot == learner.digest_slot and message.digest != learner.digest:
-            context.alarm(
-                f"replica {message.replica} has another state at slot {learner.digest_slot}"
-            )
         self._count_acks(now)
 
     def _count_acks(self, now: float) -> None:

@@ -91,6 +91,9 @@ _ROW = struct.Struct("<BHI")
 
 _OPENED_AT, _LAST_ID = b"opened", b"id"
 
+HASH_CHAIN = b"hash-chain"
+"""The row with the hash of all applied slots; see `Learner`."""
+
 EXEMPT_STREAMS = b"exempt"
 """The row with the number of streams that do not count towards the limit; see `StartRemoval`."""
 

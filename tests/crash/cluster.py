@@ -18,7 +18,7 @@ from corfu.admin.goal_client import set_goal
 from corfu.client.log_client import LogClient
 from corfu.cluster.goals import Goal, GoalKind
 from corfu.errors import CorfuError
-from corfu.messages import KINDS, Message
+from corfu.messages import ROLE_OF_KIND, Message
 from corfu.ports import WriteAt
 from corfu.sequencer.paxos.storage import encode_snapshot
 from corfu.sequencer.settings import SequencerSettings
@@ -127,7 +127,7 @@ class _Network(SimNetwork):
 
     def _send(self, source: Address, target: Address, data: bytes) -> None:
         for frame in codec.decode_untrusted(data).frames:
-            if frame.kind in KINDS and frame.fragments == 1:
+            if frame.kind in ROLE_OF_KIND and frame.fragments == 1:
                 message = codec.decode_body(
                     frame.kind, frame.request, frame.epoch, frame.offset, frame.payload
                 )

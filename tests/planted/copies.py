@@ -9,6 +9,7 @@ from corfu.sequencer.handlers.outdated_state import OutdatedStateGuard
 from corfu.sequencer.leader import bounds, eviction_limits
 from corfu.sequencer.leader.eviction_verifier import EvictionVerifier
 from corfu.sequencer.leader.trim import OffsetCloser
+from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state import departures
 from corfu.sequencer.units import last_copies
@@ -34,11 +35,24 @@ _NO_REPEATED_CUT = edit(
     recut.Recutter, "step", ("if is_on_units(view.status, file):", "if planted(False):")
 )
 
+_UNITS_IGNORED = edit(
+    ReplicaCore,
+    "may_found_cluster",
+    ("if ahead := self.units_ahead():", "if (ahead := self.units_ahead()) and not planted():"),
+)
+
 BUGS = (
+    Bug(
+        name="blank-majority-founds-cluster",
+        broken="Blank replicas vote although the units have an epoch (units-confirm-new-cluster).",
+        edits=(_UNITS_IGNORED,),
+        options=sim_options(**_LIGHT | {"replicas": 3}, final_kinds=("blank_majority",)),
+    ),
     Bug(
         name="blank-replica-serves-directory",
         broken="Every leader assigns stream ids, even with a blank folder (no-second-cluster).",
         edits=(
+            _UNITS_IGNORED,
             edit(
                 OutdatedStateGuard,
                 "guarding",

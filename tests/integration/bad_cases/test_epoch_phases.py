@@ -16,9 +16,9 @@ import pytest
 
 from corfu.cluster.addresses import parse_addresses
 from corfu.messages import (
-    Accept,
     Accepted,
     Fill,
+    HashedAccept,
     Install,
     Installed,
     Message,
@@ -58,7 +58,7 @@ class Phase:
 
 PHASES = {
     "promises asked": Phase(Prepare, "followers", "replicas"),
-    "intent proposed": Phase(Accept, "followers", "replicas"),
+    "intent proposed": Phase(HashedAccept, "followers", "replicas"),
     "intent accepted": Phase(Accepted, "followers", "replicas"),
     "two of three sealed": Phase(Seal, "followers", "middle"),
     "all sealed": Phase(Sealed, "middle", "followers"),

@@ -13,13 +13,13 @@ from corfu.cluster.goals import Goal, GoalKind
 from corfu.cluster.version_skew import VERSION_REPLY_S, is_old_replica, runs_old_release, skew_text
 from corfu.errors import UnavailableError
 from corfu.messages import (
-    Accept,
     AllowMixedWriters,
     Chosen,
     DirectoryIs,
     EnableFeatures,
     FindStreams,
     GetDirectory,
+    HashedAccept,
     Inspect,
     KeyHash,
     Rejection,
@@ -296,7 +296,7 @@ async def test_status_reports_a_replica_only_while_it_stays_behind(world):
     stuck = world.follower
     handlers = stuck.process.core._handlers
     # An older replica drops the messages that carry an unknown command.
-    dropped = {kind: handlers.pop(kind) for kind in (Accept, Chosen)}
+    dropped = {kind: handlers.pop(kind) for kind in (HashedAccept, Chosen)}
     (problem,) = await problems_after_load("a")
     assert f"{stuck.address} has been behind the leader" in problem
     handlers.update(dropped)

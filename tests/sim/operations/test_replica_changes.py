@@ -209,7 +209,7 @@ def test_first_replica_with_an_outdated_folder_assigns_no_stream_id(folder):
             await asyncio.sleep(0.1)
             request = FindStreams(log.endpoint.new_request(), ("payments",), create=True)
             assert isinstance(await log.endpoint.ask(first.address, request, 1), NotLeader)
-        assert first.process.core.leads
+        assert first.process.core.leads == (folder == "old")
 
     world = Scenario(replicas=1)
     folders = {"blank": copy.deepcopy(world.replicas[0].disk)}

@@ -455,7 +455,7 @@ class MiniLeader:
 def probed(probe: Probe) -> Probed:
     """Return the probe reply of a healthy, empty unit."""
     return Probed(
-        probe.request, probe.unit, probe.incarnation, incarnation(900 + probe.unit), Epoch(1),
+        probe.request, probe.unit, probe.incarnation, incarnation(900 + probe.unit), Epoch(0),
         installed=True, restarted=False, doubt=False, frozen=False, local_tail=Offset(0),
         trim_mark=probe.trim_mark, closed_until=probe.closed_until, window_end=Offset(0),
         free_bytes=0, sync=SyncMode.ALWAYS, silent=(),

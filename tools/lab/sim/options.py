@@ -85,6 +85,7 @@ FINAL_KINDS = (
     "unevicted_file_lost",
     "retired_archiver_returns",
     "old_archive_restored",
+    "blank_majority",
 )
 """Faults that follow all other checks. See `fault/final_faults.py`."""
 

@@ -29,7 +29,13 @@ from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.state.model import Noop, RegisterUnit, encode, first_state
 from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.types import Ballot, ReplicaId, RequestId, Slot
-from tests.unit.sequencer.replica_bench import SETTINGS, bootstrap, incarnation, replica_address
+from tests.unit.sequencer.replica_bench import (
+    SETTINGS,
+    bootstrap,
+    incarnation,
+    probed,
+    replica_address,
+)
 from tests.unit.sequencer.state.states import unit
 
 FORMATTED = first_state(bootstrap().layout()).formatted
@@ -58,6 +64,9 @@ class SingleReplica:
             settings=SETTINGS,
         )
         self.start()
+        for effect in self.core.tick(self.now):
+            if isinstance(effect, Send) and isinstance(effect.message, Probe):
+                self.take(probed(effect.message))
         if settled:
             self.settle()
 

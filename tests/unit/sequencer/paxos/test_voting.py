@@ -7,6 +7,7 @@ import pytest
 from corfu.core.effects import Effect, Persist, Send
 from corfu.journal.execute import execute_all
 from corfu.messages import (
+    NO_DIGEST_SLOT,
     Accept,
     Accepted,
     Catchup,
@@ -263,10 +264,9 @@ def granting(single: SingleReplica) -> None:
 
 
 def ack(single: SingleReplica, round_: int) -> HeartbeatAck:
-    learner = single.member.learner
     return HeartbeatAck(
         single.request(), ReplicaId(2), incarnation(2), single.core.ballot, round_,
-        single.group.applied, learner.digest_slot, learner.digest, (),
+        single.group.applied, NO_DIGEST_SLOT, 0, (),
     )  # fmt: skip
 
 

@@ -14,7 +14,7 @@ VIOLATION_MESSAGES = (
     "ALARM: CONFLICT",
     "ALARM: a second, different layout",
     "another value is proposed than was chosen",
-    "has another state at slot",
+    "has another hash chain",
 )
 """Log messages that a process emits only on a protocol violation, whatever the faults."""
 

@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from corfu.errors import LostError, UnavailableError
+from corfu.sequencer.paxos.proposer import majority
 from corfu.sequencer.process import ReplicaProcess
 from corfu.tools.lab.sim.archive.admin import end_log_retention
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
@@ -27,6 +28,7 @@ from .client_processes import open_log
 
 RULES = {
     "second-cluster": "no stream gets an id while a majority of the replicas is stopped",
+    "blank-majority": "replicas that were formatted again do not vote while their units run",
     "surviving-copy": "a record is readable while a unit with a provably final copy has its disk",
     "retired": "a retired archiver that starts again owns no file",
     "unnamed": "a rebuild names each stream in which it brings back an erased or deleted record",
@@ -77,7 +79,7 @@ class FinalFaults(Faults):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._first_replica = world.replicas[0]
-        self._blank_folder = self._first_replica.disk.copy()
+        self._blank_folders = {host.name: host.disk.copy() for host in world.replicas}
 
     async def blank_first_replica(self, rng: random.Random) -> None:
         """Format the only original replica of a grown cluster again, and pause the others."""
@@ -89,7 +91,7 @@ class FinalFaults(Faults):
         async with await open_log(world) as log:
             first.kill()
             folder = first.disk.copy()
-            first.disk.restore(self._blank_folder)
+            first.disk.restore(self._blank_folders[first.name])
             first.start()
             assert isinstance(first.process, ReplicaProcess)
             # The auditors would take its decisions for those of the cluster.
@@ -107,6 +109,30 @@ class FinalFaults(Faults):
         first.disk.restore(folder)
         for host in world.replicas:
             host.resume()
+            host.start()
+
+    async def blank_majority(self, rng: random.Random) -> None:
+        """Format most of the original replicas again, and start them while the others are down."""
+        world, count = self._world, majority(len(self._blank_folders))
+        originals = [host for host in world.replicas if host.name in self._blank_folders]
+        if len(originals) < count:
+            return
+        world.count("blank_majority")
+        for host in world.replicas:
+            host.kill()
+        folders = [(host, host.disk.copy()) for host in rng.sample(originals, count)]
+        for host, _ in folders:
+            host.disk.restore(self._blank_folders[host.name])
+            host.start()
+            assert isinstance(host.process, ReplicaProcess)
+            host.process.core._learner.watch = None
+        await asyncio.sleep(rng.uniform(1, 4))
+        for host, folder in folders:
+            if isinstance(host.process, ReplicaProcess) and host.process.core.paxos.votes:
+                raise RuleBroken(f"blank-majority: {host.name} has founded the cluster again")
+            host.kill()
+            host.disk.restore(folder)
+        for host in world.replicas:
             host.start()
 
     async def restart_beside_dead_chain(self, rng: random.Random) -> None:
