@@ -516,6 +516,8 @@ class ReplicaCore:
         full_chain = self._token_handler and self._token_handler.full_chain
         return ReplicaFindings(
             vacancies=tuple(each.id for each in self.state.vacancies),
+            has_diverged=self._paxos.divergence.has_diverged,
+            differing=self._paxos.divergence.differing(now),
             released=self.maintenance_handler.unregistered(now),
             pinned=tuple(sorted(pinned_units(self.state))),
             replica_lag_ms=tuple((id_, round(1000 * lag_s)) for id_, lag_s in lags.items()),
@@ -1111,7 +1113,7 @@ class ReplicaCore:
                 return TimesAre(message.request, self.epoch_times.to_messages(now))
             case GetReasons():
                 return ReasonsAre(message.request, self.epoch_times.reasons)
-            case GetState() if self._paxos.divergence.diverged_at is not None:
+            case GetState() if self._paxos.divergence.has_diverged:
                 # A new replica must not be formatted with this state.
                 return NotLeader(message.request, self.state.active.epoch, None)
             case GetState():

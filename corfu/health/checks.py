@@ -50,6 +50,7 @@ CHECKS: tuple[Callable[[ClusterStatus], Iterable[Problem]], ...] = (
     network.link_problems,
     replicas.leader_problems,
     replicas.replica_problems,
+    replicas.divergence_problems,
     units.down_chain_problems,
     units.unit_problems,
     units.layout_problems,
@@ -94,7 +95,7 @@ def assess(
     # A replica may have been asked at several of its addresses.
     answers = list({(each.replica, each.incarnation): each for each in answers}.values())
     leader = leader_of(answers)
-    best = leader or max(answers, key=lambda answer: (answer.applied, leads(answer)))
+    best = leader or max(answers, key=lambda each: (each.layout.epoch, each.applied, leads(each)))
     if reached and not leads(best):
         # A follower rarely probes the units, so their silence means nothing.
         heard = (structs.replace(u, heard_ms=0) if u.unit in reached else u for u in best.units)

@@ -43,6 +43,7 @@ class ProblemCode(enum.Enum):
 
     REPLICA_DOWN = _DEGRADED, "A replica does not answer."
     REPLICA_NOT_VOTING = _DEGRADED, "A replica runs, but does not count towards a majority."
+    REPLICA_DIVERGED = _DEGRADED, "A replica has applied other commands than the rest."
     REPLICA_LAGGING = _DEGRADED, "A replica stays behind the leader."
     REPLICA_VACANT = _DEGRADED, "A recovery has removed a replica, which is not replaced."
     EPOCH_PENDING = _DEGRADED, "A reconfiguration is in progress."

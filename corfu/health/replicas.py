@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from corfu.messages import CLOCK_AHEAD_COUNTER, CLOCK_BEHIND_COUNTER, StatusIs
+from corfu.messages import (
+    CLOCK_AHEAD_COUNTER,
+    CLOCK_BEHIND_COUNTER,
+    NO_FINDINGS,
+    ReplicaFindings,
+    StatusIs,
+)
 from corfu.text.display import clock_difference_text, duration_text
 
 from .problems import CLUSTER, Problem, ProblemCode
@@ -64,6 +70,9 @@ def _replica_problem(
     if answer is None:
         remedy = f"start it again; if its disk is lost: {replace}"
         return ProblemCode.REPLICA_DOWN, "does not answer", remedy
+    if _findings_of(status, replica).has_diverged:
+        remedy = replace if status.leader is not None else _recovery_remedy(status)
+        return ProblemCode.REPLICA_DIVERGED, "has diverged, and has stopped voting", remedy
     if not answer.votes:
         return ProblemCode.REPLICA_NOT_VOTING, "does not vote yet", "its log says what it waits for"
     if (silent_ms := _silent_ms(answer, status.leader)) > SILENT_MS:
@@ -82,6 +91,40 @@ def _replica_problem(
         remedy = "upgrade it if it runs another version, or else check its log, disk and network"
         return ProblemCode.REPLICA_LAGGING, text, remedy
     return None
+
+
+def divergence_problems(status: ClusterStatus) -> Iterator[Problem]:
+    """Report the replicas that differ from each other, while none of them has stopped voting."""
+    findings = {each.id: _findings_of(status, each) for each in status.replicas}
+    undecided = {id_ for id_, each in findings.items() if not each.has_diverged}
+    pairs = {
+        (min(id_, other), max(id_, other))
+        for id_ in undecided
+        for other in undecided.intersection(findings[id_].differing)
+    }
+    for first, second in sorted(pairs):
+        text = f"replicas {first} and {second} have different hash chains, and ignore each other"
+        remedy = _recovery_remedy(status) if status.leader is None else ""
+        yield Problem(ProblemCode.REPLICA_DIVERGED, f"replica {first}", text, remedy)
+
+
+def _findings_of(status: ClusterStatus, replica: ReplicaHealth) -> ReplicaFindings:
+    own = (each.findings for each in status.servers if each.address == replica.address)
+    return next(own, NO_FINDINGS)
+
+
+def _recovery_remedy(status: ClusterStatus) -> str:
+    """Return the remedy for diverged replicas without a leader, with the best survivor."""
+    survivors = [
+        (each.answer.layout.epoch, each.answer.applied, each.id)
+        for each in status.replicas
+        if each.answer is not None and not _findings_of(status, each).has_diverged
+    ]
+    survivor = f"replica {max(survivors)[-1]}" if survivors else "a replica that has not diverged"
+    return (
+        "start the replicas that are down; if no leader is elected, stop all replicas and run "
+        f"corfu recover replicas with the folder of {survivor}"
+    )
 
 
 def _silent_ms(answer: StatusIs, leader: StatusIs | None) -> int:

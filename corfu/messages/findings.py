@@ -26,6 +26,8 @@ class ReplicaFindings(Struct, frozen=True):
 
     Attributes:
         vacancies: The replicas that a recovery has removed, and that are not replaced.
+        has_diverged: Whether this replica has stopped voting because of its hash chain.
+        differing: The replicas whose hash chains differ from this one's.
         released: The units that have left their chains, and are not spares yet.
         pinned: The units whose chain an operator has chosen.
         replica_lag_ms: How long each follower has lacked a chosen slot.
@@ -41,6 +43,8 @@ class ReplicaFindings(Struct, frozen=True):
     """
 
     vacancies: tuple[ReplicaId, ...] = ()
+    has_diverged: bool = False
+    differing: tuple[ReplicaId, ...] = ()
     released: tuple[UnitId, ...] = ()
     pinned: tuple[UnitId, ...] = ()
     replica_lag_ms: ByServer = ()

@@ -17,7 +17,7 @@ from corfu.types import Epoch, ReplicaId, Slot
 from .context import NodeEvents, PaxosContext, PaxosPhase
 from .replication import PaxosTerm
 
-_REPORTED_S = 5.0
+_REPORTED_S = 3.0
 """How long a difference is reported. Heartbeats and pre-votes renew it much sooner."""
 
 
@@ -31,9 +31,9 @@ class DivergenceDetector:
         self._differed_at: dict[ReplicaId, float] = {}
 
     @property
-    def diverged_at(self) -> Slot | None:
-        """The slot whose hash a leader has rejected, if this replica has stopped voting."""
-        return self._context.diverged_at
+    def has_diverged(self) -> bool:
+        """Whether a leader has rejected this replica's hash chain."""
+        return self._context.diverged_at is not None
 
     def differing(self, now: float) -> tuple[ReplicaId, ...]:
         """Return the replicas whose hash chains have recently differed from this one's."""
@@ -120,8 +120,6 @@ class DivergenceDetector:
     def _stop_voting(self, slot: Slot, now: float) -> None:
         context = self._context
         context.diverged_at = slot
-        context.alarm(
-            "this replica has diverged, and stops voting: see corfu status"
-        )
+        context.alarm("this replica has diverged, and stops voting: see corfu status")
         self._node.step_down(now)
         context.leader = None

@@ -5,6 +5,9 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from corfu.admin.admin_client import AdminClient
+from corfu.admin.status import collect_status
+from corfu.health.problems import ProblemCode
 from corfu.messages import GetState, NotLeader, StopVoting
 from corfu.sequencer.paxos import learner
 from corfu.sequencer.settings import SequencerSettings
@@ -67,6 +70,12 @@ async def append(world, data):
     await (await world.log()).stream("orders").append(data, timeout=10)
 
 
+async def divergences(world):
+    client, addresses = AdminClient(world.open_driver(None)), [h.address for h in world.replicas]
+    status = await collect_status(client, ",".join(map(str, addresses)), 1, world.loop.time)
+    return [each for each in status.problems if each.code is ProblemCode.REPLICA_DIVERGED]
+
+
 async def recover_from(world, survivor):
     for host in world.replicas:
         host.kill()
@@ -107,6 +116,8 @@ def test_only_the_replica_that_differs_stops_voting_and_can_be_replaced(role, re
         await asyncio.sleep(3)
         assert voters(world) == [host for host in world.replicas if host is not wrong]
         assert [host for host in world.replicas if has_logged(host, "stops voting")] == [wrong]
+        (problem,) = await divergences(world)
+        assert problem.remedy == f"corfu sequencer replace {paxos(wrong).id} NEW-ADDRESS"
         log = await world.log()
         reply = await log.endpoint.ask(wrong.address, GetState(log.endpoint.new_request()), 1)
         assert isinstance(reply, NotLeader)
@@ -114,6 +125,7 @@ def test_only_the_replica_that_differs_stops_voting_and_can_be_replaced(role, re
         await world.reach(world.addition(replaced=paxos(wrong).id))
         await asyncio.sleep(3)
         assert not wrong.running
+        assert not await divergences(world)
         assert len(voters(world)) == replicas
         assert [each.data async for each in log.stream("orders").scan()] == [b"first", b"second"]
 
@@ -150,8 +162,8 @@ async def test_two_that_differ_form_no_majority_and_wait_for_the_third(world, ro
     await asyncio.sleep(3)
     first, second = voters(world)
     assert not world.leaders()
-    assert paxos(first).divergence.differing(first.clock) == (paxos(second).id,)
-    assert paxos(second).divergence.differing(second.clock) == (paxos(first).id,)
+    (problem,) = await divergences(world)
+    assert problem.text.startswith(f"replicas {paxos(first).id} and {paxos(second).id} have")
     absent.start()
     await append(world, b"first")
     await asyncio.sleep(3)
@@ -196,6 +208,9 @@ async def test_restored_majority_stops_voting_and_the_survivor_recovers(world, b
     await asyncio.sleep(5)
     assert voters(world) == [survivor]
     assert applied_hash(survivor) == last
+    problems = await divergences(world)
+    assert [each.subject for each in problems] == ["replica 2", "replica 3"]
+    assert all(each.remedy.endswith("with the folder of replica 1") for each in problems)
     await recover_from(world, survivor)
     await append(world, b"third")
     assert await records(world) == [b"first", b"second", b"third"]
