@@ -444,7 +444,7 @@ class Archive:
         """Delete the files that a move has left in the folder, until cancelled."""
 
         async def step() -> float:
-            await old_folder.empty()
+            await old_folder.empty(self.handover)
             # A copy that began before the move may still add a file.
             return _LISTING_S_MIN
 
@@ -453,7 +453,10 @@ class Archive:
     # The worker's tasks. Cuts go on while a long rewrite or compaction is in progress.
 
     def _task_peers(self) -> list[Address]:
-        copies = self.copies
+        copies, view = self.copies, self._follower.latest
+        if copies.is_shared and (view is None or view.status.manifest is None):
+            # Rule `one-store-for-all`: a peer proves its store by reading the manifest from it.
+            return []
         return [
             each.address
             for each in self._log.archive.archivers
@@ -524,7 +527,7 @@ class Archive:
         async def step() -> float:
             self.mover = self.mover or ArchiveMover(
                 self._target(url), self.copies, self._follower, self.publisher, self._codec,
-                self._log.endpoint.now, self._settings.file_bytes,
+                self._log, self._settings.file_bytes,
             )  # fmt: skip
             # After the commit, the process replaces this object.
             return _LISTING_S_MIN if await self.mover.run_pass(url) else 0.0

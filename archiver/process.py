@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from corfu.archiver.copies.copies import Copies
 from corfu.archiver.copies.leases import FileLeases
 from corfu.archiver.copies.old_folder import OldFolder
+from corfu.archiver.copies.shared_store import check_shared_store
 from corfu.archiver.files.follower import StateFollower, request_deadline
 from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.stores.identity import IDENTITY_NAME, ArchiverIdentity
@@ -44,6 +45,7 @@ from corfu.messages import (
     ArchiverReport,
     ArchiveStatus,
     CheckArchiveStore,
+    FindStoreFile,
     GetArchiveParts,
     GetKeyUses,
     KeyRulesStored,
@@ -434,8 +436,13 @@ class ArchiverProcess:
 
     async def _answer(self, query: ArchiveQuery, page_bytes: int) -> ArchiveResult:
         if isinstance(query, CheckArchiveStore):
-            store = self._open_store(query.url) if query.url else self._folder
-            await check_store(store, f"check-{self.identity.id.hex()}")
+            if url := query.url:
+                await check_shared_store(self.log, self._open_store(url), url, self.identity.id)
+            else:
+                await check_store(self._folder, f"check-{self.identity.id.hex()}")
+            return Completed()
+        if isinstance(query, FindStoreFile):
+            await self._open_store(query.url).get(query.name, 0, 1)
             return Completed()
         if self.archive is None:
             raise UnavailableError("it has not heard yet that the archive is on")

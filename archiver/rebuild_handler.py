@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from corfu.archiver.copies.copies import Copies
+from corfu.archiver.copies.shared_store import check_shared_store
 from corfu.archiver.files.follower import StateFollower, request_deadline
 from corfu.archiver.files.manifest import ManifestRoot, check_digest, digest_in, number_in
 from corfu.archiver.files.manifest_loader import read_manifest
@@ -84,5 +85,8 @@ class ManifestRebuildHandler:
         try:
             await read_manifest(old, self._copies.read_whole)
         except BadFileError:
+            if url := status.config.store:
+                # The manifest may be missing only from this archiver's bucket.
+                await check_shared_store(self._log, self._copies.store, url, self._copies.own_id)
             return ManifestCommit(new.number, query.file, new.end)
         raise StoreError(f"the manifest {old.name} is intact, so it is not replaced")

@@ -532,24 +532,18 @@ class Copies:
         """Delete files. An object store has a high latency, so it gets concurrent requests."""
         if not self.is_shared:
             for name in names:
-                await self.delete(name)
+                await self.delete_unlisted(name)
             return
         for at in range(0, len(names), _DELETIONS_IN_FLIGHT_MAX):
-            deletions = map(self.delete, names[at : at + _DELETIONS_IN_FLIGHT_MAX])
+            deletions = map(self.delete_unlisted, names[at : at + _DELETIONS_IN_FLIGHT_MAX])
             for error in filter(None, await asyncio.gather(*deletions, return_exceptions=True)):
                 raise error
 
-    async def delete_surplus(self, name: str, confirmed_in: FilePlacement) -> None:
-        """Delete a data file that its owners have confirmed, unless the placement has changed."""
-        async with self.locked(name):
-            if self.placement is confirmed_in:
-                await self.delete(key_index_name(name))
-                await self.delete(name)
-
-    async def delete(self, name: str) -> None:
-        """Delete a file, if it exists."""
-        await self.store.delete(name)
-        self.local.on_deleted(name)
+    async def delete_unlisted(self, name: str) -> None:
+        """Delete a file, unless it is listed. Only `FileHandover.drop_copy` deletes such a file."""
+        if self.local.listed(name) is None:
+            await self.store.delete(name)
+            self.local.on_deleted(name)
 
     async def scrub(self, current: Callable[[], Awaitable[ArchiveView]]) -> None:
         """Verify each file once, at a limited rate. An object store is only listed."""

@@ -1,22 +1,24 @@
-"""Hands surplus copies over to their owners, and then deletes them (rule `owners-confirm`).
+"""Hands surplus copies over to their owners or to the object store, and then deletes them.
 
-An archiver deletes a copy only while its placement is the one in which every owner has confirmed
-the file. An archiver's placement never goes back, so those owners can delete their copies only in a
-later placement, whose owners must confirm in turn. The owners in the latest placement in which
-anybody has deleted the file therefore have it, however much the archivers disagree.
+Rule `owners-confirm`: an archiver deletes a copy only while its placement is the one in which every
+owner has confirmed the file. An archiver's placement never goes back, so those owners can delete
+their copies only in a later placement, whose owners must confirm in turn. The owners in the latest
+placement in which anybody has deleted the file therefore have it, however much the archivers
+disagree.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from corfu.archiver.files.manifest import DATA, digest_in, number_in
+from corfu.archiver.files.manifest import DATA, check_digest, digest_in, key_index_name, number_in
 from corfu.archiver.files.placement import FilePlacement
-from corfu.archiver.stores.store import StoreError
+from corfu.archiver.stores.store import ArchiveStore, BadFileError, StoreError
 from corfu.messages import StoredFile
 from corfu.types import Incarnation
 
 from .copies import PASS_S, Copies
+from .damaged_copies import assemble_file
 
 _RETRY_S = 3.0
 """An owner that has failed to confirm a file is not asked again for this long."""
@@ -65,8 +67,47 @@ class FileHandover:
         for file in [*local.surplus.values(), *self._uncommitted()]:
             if copies.placement is not placement or self._now() - began > PASS_S:
                 return
-            if file.name in local.sizes and await self._owners_confirm(file, placement):
-                await copies.delete_surplus(file.name, placement)
+            if file.name in local.sizes:
+                await self.drop_copy(file, copies.store)
+
+    async def drop_copy(self, file: StoredFile, folder: ArchiveStore) -> bool:
+        """Delete a file from this archiver's folder. Return False if it must stay for now.
+
+        Rule `verified-before-dropped`: no other function deletes a file that is needed. The copies
+        that remain are first read in full, and a bad one is repaired, if necessary from this one.
+        """
+        copies, placement = self._copies, self._copies.placement
+        if copies.is_shared:
+            await self._verify_or_repair_in_store(file, folder)
+        elif not await self._owners_confirm(file, placement):
+            return False
+        async with copies.locked(file.name):
+            if copies.placement is not placement:
+                return False
+            index = [key_index_name(file.name)] if file.name.endswith(DATA) else []
+            for name in (*index, file.name):
+                await folder.delete(name)
+                if folder is copies.store:
+                    copies.local.on_deleted(name)
+        return True
+
+    async def _verify_or_repair_in_store(self, file: StoredFile, folder: ArchiveStore) -> None:
+        copies = self._copies
+        try:
+            await copies.verify(file)
+        except BadFileError:
+            if (listed := copies.local.data_file(file.name)) is not None:
+                data = await assemble_file(listed, [folder.get, copies.store.get])
+            else:
+                check_digest(file, data := await folder.get(file.name, 0, file.size))
+            # The worker deletes the files that it replaces, and a purge waits for the lock.
+            async with copies.locked(file.name):
+                if copies.local.listed(file.name) is not None:
+                    await copies.store_new(file, data, 1, frees_space=False)
+                    self._warn(
+                        f"{file.name} was missing or damaged in the store, and is repaired from "
+                        "this archiver's folder; check the store if this repeats"
+                    )
 
     async def _owners_confirm(self, file: StoredFile, placement: FilePlacement) -> bool:
         copies, owners = self._copies, placement.owners(file.name)

@@ -188,7 +188,7 @@ class KeyIndexer:
         self._build_at, self._unloaded = self._now(), self._unloaded.edited([file])
         if not await self._is_listed(file):
             # The worker has replaced the file meanwhile, and may not know of this index.
-            await self._copies.delete(stored.name)
+            await self._copies.delete_unlisted(stored.name)
         elif was_damaged:
             self._warn(
                 f"{stored.name} was missing or damaged, and is rebuilt; "

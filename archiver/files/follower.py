@@ -144,7 +144,9 @@ class StateFollower:
             except BadFileError as error:
                 # A newer manifest may have replaced it, and it may be deleted.
                 if reply.status.manifest == failed:
-                    error.args = (f"{error}: if it is lost, run corfu archive rebuild",)
+                    # Rule `one-store-for-all`.
+                    other = "this archiver may see a different bucket; " if self.store else ""
+                    error.args = (f"{error}: {other}if it is lost, run corfu archive rebuild",)
                     raise
                 failed = reply.status.manifest
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from corfu.cluster.archive_room import reserve_size
@@ -86,8 +86,13 @@ class ArchiveStore(Protocol):
         ...
 
 
-async def check_store(store: ArchiveStore, name: str) -> None:
-    """Write, list, read and delete a file. Raises StoreError if the store cannot be used."""
+async def check_store(
+    store: ArchiveStore, name: str, on_written: Callable[[], Awaitable[None]] | None = None
+) -> None:
+    """Write, list, read and delete a file. Raises StoreError if the store cannot be used.
+
+    `on_written` makes further checks while the file exists.
+    """
     # Some S3 servers answer a write to a missing bucket by creating it, or by denying access.
     await store.sizes(name)
     await store.put(name, _CHECK_TEXT, frees_space=True)
@@ -95,6 +100,8 @@ async def check_store(store: ArchiveStore, name: str) -> None:
         is_listed = name in await store.sizes(name)
         if not is_listed or await store.get(name, 0, len(_CHECK_TEXT)) != _CHECK_TEXT:
             raise StoreError("the store does not return what was written to it")
+        if on_written is not None:
+            await on_written()
     finally:
         await store.delete(name)
 

@@ -9,17 +9,19 @@ from __future__ import annotations
 import asyncio
 import io
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 
 from corfu.archiver.copies.copies import Copies
 from corfu.archiver.copies.key_indexer import stored_index
 from corfu.archiver.copies.peers import CHUNK_BYTES
+from corfu.archiver.copies.shared_store import check_shared_store
 from corfu.archiver.files.follower import StateFollower
 from corfu.archiver.files.key_index_file import build_key_index
 from corfu.archiver.files.manifest import DataFile, check_digest, is_placeholder, key_index_name
 from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.stores.store import BadFileError, FileError
+from corfu.client.log_client import LogClient
 from corfu.errors import ConflictError
 from corfu.formats.compression import EntryCodec
 from corfu.messages import MOVE_BYTES_COUNTER, MOVE_PASSES_COUNTER
@@ -51,7 +53,7 @@ class ArchiveMover:
         follower: StateFollower,
         publisher: Publisher,
         codec: EntryCodec,
-        now: Callable[[], float],
+        log: LogClient,
         file_bytes: int,
     ) -> None:
         assert target.is_shared
@@ -60,7 +62,8 @@ class ArchiveMover:
         self._follower = follower
         self._publisher = publisher
         self._codec = codec
-        self._now = now
+        self._log = log
+        self._now = log.endpoint.now
         self._last_pass_bytes = _LAST_PASS_FILES * file_bytes
         self._concurrent_bytes = _CONCURRENT_FILES * file_bytes
         self._verified: set[str] = set()
@@ -86,6 +89,7 @@ class ArchiveMover:
         lacking = self._lacking(view)
         size = sum(file.stored.size for file in lacking)
         if size <= self._last_pass_bytes and len(lacking) <= _LAST_PASS_COUNT_MAX:
+            await check_shared_store(self._log, self._target.store, url, self._target.own_id)
             try:
                 await self._publisher.publish_move(url, self._target, self._copy_rest)
             except OutdatedError as error:

@@ -168,6 +168,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.ReserveServerIds: "reserving server ids",
     messages.DeclareWiped: "declaring a server wiped",
     messages.CheckArchiveStore: "configuring the archive",
+    messages.FindStoreFile: "configuring the archive",
     messages.ListArchiveFiles: "rebuilding the archive",
     messages.WriteArchiveFile: "rebuilding the archive",
     messages.LeaseArchiveFiles: "copying archive files",

@@ -937,9 +937,20 @@ class VerifyArchive(ArchiveQuery, frozen=True):
 
 @numbered(239, Role.ADMIN)
 class CheckArchiveStore(ArchiveQuery, frozen=True):
-    """Tool to archiver: write, read, list and delete a file in the store at `url`."""
+    """Tool to archiver: write, read, list and delete a file in the store at `url`.
+
+    The other archivers must find that file in their object stores.
+    """
 
     url: str
+
+
+@numbered(550, Role.ADMIN)
+class FindStoreFile(ArchiveQuery, frozen=True):
+    """Archiver to archiver: read the first byte of a file in the object store at `url`."""
+
+    url: str
+    name: str
 
 
 @numbered(228, Role.ADMIN)

@@ -9,13 +9,14 @@ from corfu.admin.archive_settings import ArchiveChange, apply_plan, plan_change
 from corfu.admin.errors import AdminError
 from corfu.admin.move import report_move, set_move, wait_until_moved
 from corfu.admin.placement import set_retiring, start_placement
+from corfu.archiver.files.data_file import FILE_HEAD
 from corfu.archiver.stores.store import StoreError
 from corfu.archiver.worker import mover
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import ArchiverHeartbeat, CommitArchiveMove, CommitManifest, ManifestCommit
 from corfu.tools.lab.sim.machine.disk import SimDisk
 from tests.sim.archive.cluster import fill, whole
-from tests.sim.archive_store import URL, bucket_test, data_of
+from tests.sim.archive_store import URL, Bucket, bucket_test, data_of
 
 SECRET = b"a value that is erased during the move"
 
@@ -313,3 +314,105 @@ async def test_moved_archive_expects_as_many_archivers_as_before(scenario):
     await set_move(log, URL, scenario.deadline())
     await moved(log)
     assert (await log.archive.status(scenario.deadline())).config.copies == 2
+
+
+def flipped(data, position):
+    return data[:position] + bytes([data[position] ^ 1]) + data[position + 1 :]
+
+
+async def move_without_second_archiver(scenario):
+    """Move an archive of two files. Return an admin's log, and the name of the first file."""
+    log = await in_folders(scenario, 2)
+    name = scenario.data_files()[0]
+    scenario.archivers[1].kill()
+    await set_move(log, URL, scenario.deadline())
+    await moved(log)
+    return log, name
+
+
+@pytest.mark.rule("verified-before-dropped")
+@pytest.mark.parametrize("is_own_damaged", [False, True])
+@bucket_test(archivers=2)
+async def test_folder_repairs_a_file_that_the_store_has_damaged_since(scenario, is_own_damaged):
+    log, name = await move_without_second_archiver(scenario)
+    intact = scenario.bucket.objects[name]
+    scenario.bucket.objects[name] = flipped(intact, len(FILE_HEAD) + 1)
+    if is_own_damaged:
+        scenario.archivers[1].disk.flip(name, len(intact) - 1, 0)
+    scenario.archivers[1].start()
+    await asyncio.sleep(5)
+    assert scenario.bucket.objects[name] == intact
+    assert folder_files(scenario) == []
+    await scenario.restart_archivers()
+    assert await data_of(log, "s") == [b"0", b"1"]
+
+
+@pytest.mark.rule("verified-before-dropped")
+@pytest.mark.parametrize("fault", ["offline", "unreadable"])
+@bucket_test(archivers=2)
+async def test_folder_keeps_only_the_file_that_the_store_does_not_return(scenario, fault):
+    _, name = await move_without_second_archiver(scenario)
+    scenario.bucket.faults[name] = fault
+    scenario.archivers[1].start()
+    await asyncio.sleep(10)
+    assert scenario.data_files(1) == [name]
+    scenario.bucket.faults.clear()
+    await asyncio.sleep(10)
+    assert folder_files(scenario) == []
+
+
+def restart_with(host, bucket):
+    """Restart an archiver with an endpoint at which the archive's URL names `bucket`."""
+    host.kill()
+    host.start()
+    host.process._open_store = lambda _: bucket
+
+
+@pytest.mark.rule("one-store-for-all")
+@bucket_test(archivers=2)
+async def test_different_buckets_are_refused_before_a_move_begins(scenario):
+    log = await in_folders(scenario, 1)
+    restart_with(scenario.archivers[1], other := Bucket())
+    await asyncio.sleep(2)
+    with pytest.raises(CommandError, match=r"stays in the archivers' folders.*different bucket"):
+        await change_store(log, URL)
+    assert scenario.bucket.objects == other.objects == {}
+
+
+@pytest.mark.rule("one-store-for-all")
+@bucket_test(archivers=2)
+async def test_move_is_committed_only_once_all_archivers_see_the_same_bucket(scenario):
+    log = await in_folders(scenario, 2)
+    other = next(host for host in scenario.archivers if not host.process.archive.is_worker)
+    restart_with(other, Bucket())
+    await set_move(log, URL, scenario.deadline())
+    with pytest.raises(UnavailableError, match="different bucket"):
+        await moved(log)
+    assert (await log.archive.status(scenario.deadline())).config.store == ""
+    restart_with(other, scenario.bucket)
+    await asyncio.sleep(10)
+    assert await moved(log) == []
+    assert await data_of(log, "s") == [b"0", b"1"]
+
+
+@pytest.mark.rule("one-store-for-all")
+@pytest.mark.parametrize("files_before", [0, 1])
+@bucket_test(archivers=2, archiver={"file_bytes": 3000})
+async def test_archiver_that_starts_with_another_bucket_gets_no_file(scenario, files_before):
+    log = await scenario.bucket_on()
+    await asyncio.sleep(3)
+    if files_before:
+        await scenario.archived(log, "s", b"first")
+    host = next(host for host in scenario.archivers if not host.process.archive.is_worker)
+    restart_with(host, other := Bucket())
+    await asyncio.sleep(5)
+    await fill(log)
+    records = await whole(log)
+    await scenario.run_archive(log, purges=False)
+    await asyncio.sleep(5)
+    assert other.objects == {}
+    assert await whole(log) == records
+    await log.archive.report(scenario.deadline())
+    problems = {each.address: each.problem for each in log.archive.archivers if each.problem}
+    assert list(problems) == [host.address]
+    assert "different bucket" in problems[host.address]

@@ -175,14 +175,16 @@ async def test_archivers_that_each_take_the_other_for_the_owner_delete_nothing(s
 async def test_confirmation_from_an_earlier_placement_deletes_nothing(scenario):
     log, records = await placed_archive(scenario)
     host, before, released = scenario.archivers[0], shares(scenario), asyncio.Event()
-    delete, delayed = copies_of(host).delete_surplus, asyncio.Event()
+    handover, delayed = host.process.archive.handover, asyncio.Event()
+    confirm = handover._owners_confirm
 
-    async def delete_late(*arguments):
-        delayed.set()
-        await released.wait()
-        await delete(*arguments)
+    async def confirm_late(*arguments):
+        if is_confirmed := await confirm(*arguments):
+            delayed.set()
+            await released.wait()
+        return is_confirmed
 
-    copies_of(host).delete_surplus = delete_late
+    handover._owners_confirm = confirm_late
     await set_retiring(log, [host.address], 10)
     await delayed.wait()
     await set_retiring(log, [host.address], 10, undo=True)
