@@ -68,6 +68,12 @@ from .queries import QueryServer
 
 _FULL_SHARE = 0.8
 
+_DISK_WAIT_S = 2.0
+"""Heartbeats pause once the disk has finished no work for this long.
+
+The leader waits another 5 s. The others then take over within a deletion's default timeout.
+"""
+
 _Request = ArchiveQuery | GetArchiveParts | GetKeyUses
 
 
@@ -234,11 +240,15 @@ class ArchiverProcess:
 
     # Heartbeats.
 
-    def _describe(self) -> ArchiverInfo:
-        """Return the content of a heartbeat. Raises UnavailableError while the disk hangs."""
-        if self._worker.is_hung():
-            # Rule `disk-is-checked`: the others would wait for a live archiver's copy of each file.
-            raise UnavailableError("its disk hangs, so it counts as down until the disk responds")
+    async def _describe(self) -> ArchiverInfo:
+        """Return the content of a heartbeat, once the disk responds (rule `disk-is-checked`).
+
+        The other archivers would wait for a live archiver's copy of each file.
+        """
+        while self._worker.is_hung(_DISK_WAIT_S):
+            if self._worker.is_hung():
+                self._problems.warn("the disk hangs, so this archiver counts as down: repair it")
+            await asyncio.sleep(self._settings.heartbeat_s / 4)
         number = missing = stored = 0
         if self.archive is not None:
             local = self.archive.copies.local

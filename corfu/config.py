@@ -48,7 +48,7 @@ HUNG_S = 3.0
 """A replica's disk counts as hung once a write has taken this long."""
 
 DISK_DOWN_S = 10.0
-"""A unit or an archiver counts as down once its disk has finished no work for this long."""
+"""A unit or an archiver stops answering once its disk has finished no work for this long."""
 
 RECEIVE_BUFFER_COUNTER = "receive_buffer_bytes"
 """The name of the server counter with the receive buffer size that the kernel granted."""

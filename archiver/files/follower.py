@@ -48,7 +48,7 @@ class StateFollower:
     def __init__(
         self,
         log: LogClient,
-        describe: Callable[[], ArchiverInfo],
+        describe: Callable[[], Awaitable[ArchiverInfo]],
         report: Callable[[], ArchiverReport],
     ) -> None:
         self._log = log
@@ -75,8 +75,8 @@ class StateFollower:
 
     async def heartbeat(self, *, confirmed: bool) -> ArchiveIs:
         """Send a heartbeat, and return the leader's reply."""
-        log, report = self._log, (self._report(),)
-        message = ArchiverHeartbeat(log.endpoint.new_request(), self._describe(), confirmed, report)
+        log, info = self._log, await self._describe()
+        message = ArchiverHeartbeat(log.endpoint.new_request(), info, confirmed, (self._report(),))
         reply = await log.archive.expect_report(message, request_deadline(log), "heartbeat")
         if (reply.members.placement, reply.members.move) != (self.placement, self.members.move):
             if confirmed and self._has_left_store(reply):

@@ -38,6 +38,9 @@ _TEST_WRITE = Allocate(_NAME, 0), WriteAt(_NAME, 0, b"check"), Sync(_NAME), Remo
 _BYTES_PER_S_MIN = 4 << 20
 """The time that a job's bytes need at this rate does not count as a wait."""
 
+_SLOW_JOB_MEMORY_S, _TOLERANCE_S_MAX = 600.0, 20.0
+"""For this long after a slow job, twice its delay is tolerated, up to this limit."""
+
 
 class _JobQueue:
     """The unfinished jobs of one thread of a worker, which executes them in order."""
@@ -46,6 +49,13 @@ class _JobQueue:
         self._now = now
         self._sizes: deque[int] = deque()
         self._began_at = 0.0
+        self._longest_delay_s = self._longest_delay_at = 0.0
+
+    @property
+    def longest_delay_s(self) -> float:
+        """The most by which a recently finished job was overdue."""
+        is_recent = self._now() - self._longest_delay_at < _SLOW_JOB_MEMORY_S
+        return self._longest_delay_s if is_recent else 0.0
 
     @property
     def due_at(self) -> float:
@@ -58,8 +68,11 @@ class _JobQueue:
         self._sizes.append(size)
 
     def on_done(self) -> None:
+        now = self._now()
+        if (delay_s := now - self.due_at) > 0 and delay_s > self.longest_delay_s:
+            self._longest_delay_s, self._longest_delay_at = delay_s, now
         self._sizes.popleft()
-        self._began_at = self._now()
+        self._began_at = now
 
 
 class CheckedDiskWorker:
@@ -109,9 +122,13 @@ class CheckedDiskWorker:
         self._reads.on_submitted(length)
         self._worker.fetch(name, position, length, fetched, fresh=fresh)
 
-    def is_hung(self) -> bool:
-        """Return True if the server must count as down until its disk responds."""
-        return self._wait_s() >= DISK_DOWN_S
+    def is_hung(self, after_s: float = DISK_DOWN_S) -> bool:
+        """Return True if the disk has finished no work for `after_s`, and is not just slow."""
+        if (wait_s := self._wait_s()) < after_s:
+            return False
+        # Otherwise servers with slow disks would count as down in turn, and finish nothing.
+        usual_s = max(self._writes.longest_delay_s, self._reads.longest_delay_s)
+        return wait_s >= min(2 * usual_s, _TOLERANCE_S_MAX)
 
     async def check_periodically(
         self, driver: Driver, identity_name: str, journal: CommitLog | None = None

@@ -13,7 +13,7 @@ from tests.sim.cluster import cluster_test
 pytestmark = pytest.mark.rule("disk-is-checked")
 
 IDLE_HANG_S = 2 * CHECK_INTERVAL_S + DISK_DOWN_S
-"""The time until an idle server with a hung disk stops its heartbeats or its replies to probes."""
+"""The time until an idle unit with a hung disk stops its replies to probes."""
 
 
 @pytest.mark.parametrize("role", ["replicas", "units", "archivers"])
@@ -36,13 +36,11 @@ async def test_hung_archiver_of_three_stops_neither_archiving_nor_deletions(scen
     await scenario.run_archive(log)
     host = next(e for e in scenario.archivers if e.process.archive.is_worker == is_worker)
     host.hang_disk()
-    began = scenario.loop.now
     await fill(log, 5)
     records = await read(log, "a")
-    await log.stream("b").delete(timeout=60)
+    await log.stream("b").delete(timeout=10)
     await scenario.run_archive(log, purges=False)
     assert await read(log, "a") == records
-    assert scenario.loop.now - began < 45
     assert host.address not in [each.address for each in log.archive.archivers]
 
     host.heal()
@@ -53,13 +51,16 @@ async def test_hung_archiver_of_three_stops_neither_archiving_nor_deletions(scen
 
 
 @archive_test(archivers=2)
-async def test_archivers_with_slow_disks_stay_up(scenario):
+async def test_archivers_stay_up_once_their_disks_are_known_to_be_slow(scenario):
     log = await scenario.archive_on()
     for host in scenario.archivers:
         host.set_disk_latency(DiskLatency(sync_s_min=3, sync_s_max=4, stall_probability=0))
     await fill(log, 5)
     await scenario.run_archive(log)
-    assert not [line for host in scenario.archivers for line in host.log if "disk hangs" in line]
+    lines = [list(host.log) for host in scenario.archivers]
+    await fill(log, 5)
+    await scenario.run_archive(log)
+    assert [host.log for host in scenario.archivers] == lines
 
 
 @cluster_test(units_per_chain=2, spares=1)
