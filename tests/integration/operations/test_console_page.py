@@ -236,12 +236,14 @@ async def check_panels(site, page):
     await click(page, "#topics button")
     await mentions(page, "#topics", r"orders.*ends at 1, gateway \d")
     await mentions(page, "#key-usage", r"shop\s+[1-9]\d* B")
-    await mentions(page, "#kinesis", f"{site.kinesis} up.*1 records? put")
-    await mentions(page, "#pulsar", f"{site.pulsar} up.*1 messages? in")
+    await mentions(page, "#kinesis", f"{site.kinesis} up.*1 record put")
+    await mentions(page, "#pulsar", f"{site.pulsar} up.*1 message in")
     await mentions(page, "#mirrors", "east following.*last caught up.*1 stream")
     await run(site, "archive", "run", "--key", site.key_file("admin"))
     await mentions(page, "#archive", "1 of 1.*up, worker.*orders")
     await mentions(page, "#access", r"required.*shop\s+tenant\s+valid")
     assert "corfu-key-" not in await page.evaluate("document.documentElement.outerHTML")
-    await shows(page, "#health", ["healthy"])
+    await shows(
+        page, "#health, #copies", ["healthy", "1 copy of each record; 1 copy of evicted ones"]
+    )
     await check_fits_a_phone(page)

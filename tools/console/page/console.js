@@ -144,15 +144,15 @@ function showPulsar(gateways) {
   put($("pulsar-boxes"), ...gateways.map(({ url, version, topics, producers, consumers, counters }) => box(
     "", url, "up", `version ${version}`,
     `${counted(topics, "topic")}, ${counted(producers, "producer")}, ${counted(consumers, "consumer")}`,
-    `${number(counters.messages_in)} messages in, ${number(counters.messages_out)} out`,
-    `${number(counters.refused)} commands refused, ${number(counters.failed)} failed`)));
+    `${counted(counters.messages_in, "message")} in, ${number(counters.messages_out)} out`,
+    `${counted(counters.refused, "command")} refused, ${number(counters.failed)} failed`)));
 }
 
 function showKinesis(gateways) {
   $("kinesis").hidden = !gateways.length;
   put($("kinesis-boxes"), ...gateways.map(({ url, version, subscriptions, counters }) => box(
     "", url, "up", `version ${version}`, counted(subscriptions, "subscription"),
-    `${number(counters.records_put)} records put, ${number(counters.records_read)} read`,
+    `${counted(counters.records_put, "record")} put, ${number(counters.records_read)} read`,
     `${counted(counters.requests, "request")}: ${number(counters.refused)} refused, ${number(counters.failed)} failed`)));
 }
 

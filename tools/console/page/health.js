@@ -6,7 +6,9 @@ import { getJson } from "./api.js";
 import { $, el, put, when } from "./dom.js";
 
 const POLL_MS = 1000;
-const AGE_MS_MAX = 5000;
+// The console's replies are slow while it waits for failed servers, so a degraded state may be older.
+const HEALTHY_AGE_MS_MAX = 5000;
+const DEGRADED_AGE_MS_MAX = 15000;
 
 // The last state without an error, and the time at which it was requested, which bounds its age.
 let state = null;
@@ -36,16 +38,16 @@ function showHealth(kind, text, problems, notes) {
 }
 
 function draw() {
+  const isDegraded = state?.problems.length > 0;
   // The wall clock counts the time for which the machine has slept, and a step in either direction is noticed.
-  const isOld = state !== null && Math.abs(Date.now() - stateAt) > AGE_MS_MAX;
+  const isOld = state !== null && Math.abs(Date.now() - stateAt) > (isDegraded ? DEGRADED_AGE_MS_MAX : HEALTHY_AGE_MS_MAX);
   document.body.classList.toggle("stale", isOld || error !== null);
   const notes = [`${state ? `The last update was at ${when(new Date(stateAt))}. ` : ""}This page keeps retrying.`];
   if (error !== null) {
     showHealth("bad", "unreachable", [error], notes);
   } else if (isOld) {
-    showHealth("bad", "out of date", ["The console is slow or does not respond.", ...state.problems], notes);
+    showHealth("bad", "out of date", ["The console does not respond, or is waiting for the cluster.", ...state.problems], notes);
   } else if (state) {
-    const isDegraded = state.problems.length > 0;
     showHealth(isDegraded ? "bad" : "good", isDegraded ? "degraded" : "healthy", state.problems, [
       ...state.holes, ...state.left.map((each) => each.text), ...state.remarks,
       ...state.goals.map((each) => `in progress: ${each.text}: ${each.progress}`),
