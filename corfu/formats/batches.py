@@ -68,6 +68,12 @@ between batches (rule `expanded-bytes-count`).
 _HEADERS_MAX = 1 << 22
 """The maximum headers in a batch. Empty ones compress to nothing, but cost a reader 64 bytes."""
 
+RECORD_HEADERS_MAX = 1 << 19
+"""The maximum headers of a new record, which a reader must hold at once: they take up to 100 MB.
+
+A header has at least two bytes, so no uncompressed batch of `BATCH_BYTES_MAX` can exceed it.
+"""
+
 _FORMAT, _FORMAT_AT = 2, 16
 _UNCOUNTED_BYTES = 12
 """The size of the offset and length fields, which the length does not include."""
@@ -231,8 +237,9 @@ def check_batch_steps(
         raise BadBatchError(f"a batch of producer {head.producer} with sequence {head.sequence}")
     expanded = yield from _expand(batch, head, on_expanded)
     survey = yield from survey_expanded(expanded)
-    if len(expanded.data) > record_bytes_max and head.attributes & _CODEC:
-        yield from _check_record_sizes(expanded, record_bytes_max)
+    bytes_max = record_bytes_max if head.attributes & _CODEC else EXPANDED_BYTES_MAX
+    if len(expanded.data) > min(bytes_max, 2 * RECORD_HEADERS_MAX):
+        yield from _check_record_sizes(expanded, bytes_max)
     return BatchInfo(
         head.count,
         *survey,
@@ -255,19 +262,30 @@ def survey_expanded(expanded: ExpandedBatch) -> Steps[tuple[int, int, int]]:
 
 
 def _check_record_sizes(expanded: ExpandedBatch, bytes_max: int) -> Steps[None]:
-    longest, at = 0, expanded.at
+    """Check the length and the number of headers of each record of a well-formed batch."""
+    data, at, count = expanded[:3]
     if (module := native()) is not None:
-        yield expanded.records // 256
-        longest = module.longest_record(*expanded[:3])
-    else:
-        for _ in range(expanded.records):
-            yield 1
-            length, at = _read_varint(expanded.data, at)
-            longest, at = max(longest, length), at + length
-    if longest > bytes_max:
-        raise BadBatchError(
-            f"a record of {longest:,} bytes exceeds max.decompressed.message.bytes ({bytes_max:,})"
-        )
+        yield count // 256
+        if module.longest_record(data, at, count) <= min(bytes_max, 2 * RECORD_HEADERS_MAX):
+            return
+    for _ in range(count):
+        yield 1
+        length, start = _read_varint(data, at)
+        at = start + length
+        if length > bytes_max:
+            limit = f"max.decompressed.message.bytes ({bytes_max:,})"
+            raise BadBatchError(f"a record of {length:,} bytes exceeds {limit}")
+        if length > 2 * RECORD_HEADERS_MAX and _header_count(data, start) > RECORD_HEADERS_MAX:
+            raise BadBatchError(f"a record has more than {RECORD_HEADERS_MAX:,} headers")
+
+
+def _header_count(data: bytes, at: int) -> int:
+    """Skip the time, number, key and data of the record whose length ends at `at`."""
+    at = _read_varint(data, _read_varint(data, at + 1, 64)[1])[1]
+    for _ in ("key", "data"):
+        length, at = _read_varint(data, at)
+        at += max(0, length)
+    return _read_varint(data, at)[0]
 
 
 def expand_batch(batch: bytes, bytes_max: int | None = None) -> ExpandedBatch:

@@ -231,3 +231,16 @@ def test_corfu_entry_says_what_is_inside_batches():
         "17.0 is a Kafka batch of partition 0, and holds 17.2 to 17.4",
         "17.1 is a Kafka batch of partition 2, and holds 17.5 to 17.6",
     ]
+
+
+@pytest.mark.parametrize("codec", [Codec.NONE, Codec.ZSTD])
+def test_record_with_too_many_headers_is_refused_but_readable(implementation, codec, monkeypatch):
+    assert 2 * batches.RECORD_HEADERS_MAX >= batches.BATCH_BYTES_MAX
+    monkeypatch.setattr(batches, "RECORD_HEADERS_MAX", 100)
+    full = [(None, None, (("", None),) * 100, 0), (b"key", bytes(500), (("a", b"b"),) * 100, 0)]
+    assert check_batch(make_batch(full, codec=codec)).count == 2
+    for key, data in ((None, None), (b"key", bytes(500))):
+        batch = make_batch([*full, (key, data, (("", None),) * 101, 0)], codec=codec)
+        with pytest.raises(BadBatchError, match="more than 100 headers"):
+            check_batch(batch)
+        assert len(open_batch(batch)[2].headers) == 101
