@@ -1,8 +1,7 @@
 """Kafka record batches (message format 2): validation, decoding and encoding.
 
 This module does no I/O, except that it imports compression libraries on first use. A gateway stores
-each batch unchanged, as one record of an entry. The batch header is big-endian and never
-compressed:
+each batch as one record of an entry. The batch header is big-endian and never compressed:
 
     offset i64, length of the rest i32, leader epoch i32, format i8, CRC-32C of the rest u32,
     attributes u16, count - 1 i32, first time i64, newest time i64, producer i64, epoch i16,

@@ -14,6 +14,7 @@ import uuid
 
 import pytest
 
+from tests.integration.gateways import create_topic, read_topic
 from tests.integration.running import small_cluster
 from tests.kafka import downloads
 
@@ -176,3 +177,12 @@ def test_inspection_tools_report_a_healthy_cluster(tool, topic, brokers):
     )
     elect = f"LeaderElectionCommand --election-type preferred --topic {topic} --partition 0"
     assert "Valid replica already elected" in tool(elect)
+
+
+@pytest.mark.parametrize("codec", ["gzip", "snappy", "lz4", "zstd"])
+def test_java_and_librdkafka_read_what_compression_type_has_compressed(tool, brokers, codec):
+    topic, value = f"{codec}-{uuid.uuid4().hex[:8]}", "click " * 50_000
+    create_topic(brokers, topic, configs={"compression.type": codec})
+    tool(f"ConsoleProducer --topic {topic}", value)
+    assert tool(f"{CONSUMER} --topic {topic} --from-beginning --max-messages 1") == f"{value}\n"
+    assert read_topic(brokers, topic) == [(0, None, value.encode())]

@@ -1,7 +1,7 @@
 """The definitions, defaults and validation of topic, group and broker configs.
 
-A topic accepts every config of Kafka 3 and 4, because applications set them automatically. Most
-concern a Kafka broker's files and have no effect here, which their documentation states.
+A topic accepts every config of Kafka 3 and 4, because applications set them automatically. Many
+concern a Kafka broker's files. No client can observe that they have no effect here.
 """
 
 from __future__ import annotations
@@ -29,9 +29,7 @@ KEY_HASH = "corfu.key.hash"
 """A corfu-specific config of new topics: the hash that native writers use to partition keys."""
 _VALUE_CHARACTERS_MAX = 4096
 NO_EFFECT = "Accepted for compatibility, but has no effect."
-INEFFECTIVE_BROKER_CONFIGS = frozenset(
-    {"compression.type", "log.segment.bytes", "min.insync.replicas"}
-)
+INEFFECTIVE_BROKER_CONFIGS = frozenset({"log.segment.bytes", "min.insync.replicas"})
 """The described broker configs that may be changed, although they apply to no topic."""
 _SECRET = re.compile(r"password|secret|jaas|\.key$")
 _TUNING = re.compile(r"thread|fetchers|throttled|backoff|relogin|^log\.(segment|roll|index|preall)")
@@ -115,6 +113,7 @@ _RETENTION = (
     "corfu archive), and otherwise only by the retention of the whole log."
 )
 _COMPACTION = "It takes effect if the archive is on: see corfu archive."
+_LEVEL = "The level at which gateways compress for this compression.type."
 TOPIC_DEFS = {
     "cleanup.policy": ConfigDef(
         ConfigType.LIST,
@@ -124,15 +123,16 @@ TOPIC_DEFS = {
         effect="Compaction needs the archive. Without it, a compacted topic keeps every record, so "
         "the log can have no retention.",
     ),
-    "compression.gzip.level": ConfigDef(ConfigType.INT, -1, -1),
-    "compression.lz4.level": ConfigDef(ConfigType.INT, 9, 1),
+    "compression.gzip.level": ConfigDef(ConfigType.INT, -1, -1, effect=_LEVEL, maximum=9),
+    "compression.lz4.level": ConfigDef(ConfigType.INT, 9, 1, effect=_LEVEL, maximum=17),
     "compression.type": ConfigDef(
         ConfigType.STRING,
         "producer",
         choices=("uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"),
         broker_name="compression.type",
+        effect="The codec in which batches are stored. Native records are not affected.",
     ),
-    "compression.zstd.level": ConfigDef(ConfigType.INT, 3, -131072),
+    "compression.zstd.level": ConfigDef(ConfigType.INT, 3, -131072, effect=_LEVEL, maximum=22),
     "delete.retention.ms": ConfigDef(ConfigType.LONG, 86_400_000, effect=_COMPACTION),
     "file.delete.delay.ms": ConfigDef(ConfigType.LONG, 60_000),
     "flush.messages": ConfigDef(ConfigType.LONG, _LONG_MAX, 1),
@@ -186,7 +186,12 @@ TOPIC_DEFS = {
     "segment.index.bytes": ConfigDef(ConfigType.INT, 10 << 20, 4),
     "segment.jitter.ms": ConfigDef(ConfigType.LONG, 0),
     "segment.ms": ConfigDef(ConfigType.LONG, 604_800_000, 1),
-    "unclean.leader.election.enable": _BOOLEAN_OFF,
+    "unclean.leader.election.enable": ConfigDef(
+        ConfigType.BOOLEAN,
+        "false",
+        choices=("false",),
+        effect="Only an operator can give up records: see corfu chain abandon.",
+    ),
 }
 TOPIC_CONFIGS = {name: str(key.default) for name, key in TOPIC_DEFS.items()}
 """The default value of each topic config."""

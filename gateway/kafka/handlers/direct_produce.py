@@ -90,7 +90,7 @@ class DirectProduceHandler:
         led, limits, broker = route.led, route.limits, self._broker
         if (
             len(batch) > limits.bytes_max
-            or limits.uses_append_time
+            or limits.changes_plain_batches
             or led.topic.is_read_only
             or any(violations(checked, limits, broker.wall_ms()))
         ):

@@ -56,7 +56,11 @@ class PlainProduceHandler:
         if (requests := self._native.PlainRequests.open(frame)) is None:
             return None
         route = self._queues.routes.find(requests.partition)
-        if isinstance(route, Code) or route.limits.uses_append_time or route.led.topic.is_read_only:
+        if (
+            isinstance(route, Code)
+            or route.limits.changes_plain_batches
+            or route.led.topic.is_read_only
+        ):
             return None
         if (earlier := self._queues.delayed.get(session)) is not None:
             return earlier

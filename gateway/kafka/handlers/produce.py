@@ -27,6 +27,7 @@ from corfu.cluster.rights import Operation, ResourceType
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.core.steps import Steps
 from corfu.errors import UnavailableError
+from corfu.formats.batch_codecs import recompress
 from corfu.formats.batch_search import find_invalid_records
 from corfu.formats.batches import (
     BATCH_BYTES_MAX,
@@ -116,6 +117,11 @@ _EXPANDED_TEXT = (
     "send this batch again"
 )
 
+_GROWN_BYTES_MAX = 64 << 20
+"""Limit on what `compression.type` adds to queued batches, beyond their requests' memory."""
+
+_GROWN_TEXT = "too many batches wait that compression.type has enlarged: send this batch again"
+
 _ZSTD_SINCE = 7
 """The Produce version that introduced zstd."""
 
@@ -161,6 +167,7 @@ class ProduceHandler:
         self.coalescer = Coalescer(broker.now, self.active_partitions)
         self._ready: deque[PartitionKey] = deque()
         self._copy_waits: dict[PartitionKey, asyncio.Task[None]] = {}
+        self._grown_bytes = 0
         self._idle: list[asyncio.Future[None]] = []
         self._is_waking = False
         self.delayed: dict[ClientSession, asyncio.Event] = {}
@@ -273,7 +280,7 @@ class ProduceHandler:
         if (
             not BATCH_HEAD_BYTES <= size <= BATCH_BYTES_MAX
             or size > limits.bytes_max
-            or limits.uses_append_time
+            or limits.changes_plain_batches
             or (led.topic.is_read_only and self._guarded.needs_lookup(led.topic))
             or is_compressed(view)
             or not context.budget.try_spend(_BATCH_US + size // CHECKED_BYTES_PER_US)
@@ -418,15 +425,32 @@ class ProduceHandler:
             self._guarded.check(led.topic)
             _check_size(len(batch), limits)
             checked = yield from _validate_batch(batch, limits, context, now_ms, meter)
+            expanded_bytes, sent_bytes = pending.expanded_bytes - before, len(batch)
+            # Native readers may need a library for the codec, so a rolling upgrade must not add it.
+            if limits.codec not in (None, checked.codec) and self._broker.is_upgraded:
+                assert limits.codec is not None
+                batch = yield from recompress(bytes(batch), limits.codec, limits.level)
+                _check_size(len(batch), limits)
+                expanded_bytes = expanded_bytes or sent_bytes
         except RefusedError as error:
             pending.refuse(response, error, self._refused.record(led, batch, error.code))
+            return
+        grown = max(0, len(batch) - sent_bytes)
+        if self._grown_bytes + grown > _GROWN_BYTES_MAX:
+            response.error_code, response.error_message = Code.REQUEST_TIMED_OUT, _GROWN_TEXT
             return
         if limits.uses_append_time:
             batch, checked = stamped(bytes(batch), now_ms), replace(checked, newest_ms=now_ms)
             response.log_append_time_ms = now_ms
         label = route.label_of(checked, len(batch), context.version)
-        expanded_bytes = pending.expanded_bytes - before
-        self._put(led.key, QueuedBatch(label, batch, response, pending, expanded_bytes))
+        queued = QueuedBatch(label, batch, response, pending, expanded_bytes)
+        if grown:
+            self._add_grown(grown)
+            queued.on_complete = partial(self._add_grown, -grown)
+        self._put(led.key, queued)
+
+    def _add_grown(self, size: int) -> None:
+        self._grown_bytes += size
 
     def _put(self, key: PartitionKey, batch: QueuedBatch) -> None:
         self._queue_of(key).append(batch)

@@ -6,7 +6,7 @@ from functools import lru_cache
 
 from msgspec import Struct
 
-from corfu.formats.batches import EXPANDED_BYTES_MAX, BatchInfo
+from corfu.formats.batches import EXPANDED_BYTES_MAX, BatchInfo, Codec
 from corfu.formats.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel, first_slot
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.read_cache import LedPartition, find_led_partition
@@ -14,10 +14,12 @@ from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.topic_copies import required_copies
 from corfu.types import StreamId
 
-from .config_defs import TOPIC_CONFIGS, timestamp_defaults
+from .config_defs import TOPIC_CONFIGS, TOPIC_DEFS, timestamp_defaults
 
 _JOINS_SINCE = 12
 """The Produce version that introduced implicit joining of transactions."""
+
+_CODECS = {each.name.lower() if each else "uncompressed": each for each in Codec}
 
 
 class BatchLimits(Struct, frozen=True):
@@ -29,6 +31,14 @@ class BatchLimits(Struct, frozen=True):
     before_ms_max: int
     after_ms_max: int
     record_bytes_max: int
+    codec: Codec | None
+    """The codec in which batches are stored, or None for that of their producer."""
+    level: int
+
+    @property
+    def changes_plain_batches(self) -> bool:
+        """Whether an uncompressed batch is rewritten before it is stored."""
+        return self.uses_append_time or bool(self.codec)
 
 
 @lru_cache(maxsize=256)
@@ -36,6 +46,8 @@ def _limits_from(*items: tuple[str, str]) -> BatchLimits:
     """Return the limits of a topic that has these configs."""
     own = dict(items)
     configs = TOPIC_CONFIGS | timestamp_defaults(own) | own
+    level_name = f"compression.{configs['compression.type']}.level"
+    key = TOPIC_DEFS.get(level_name)
     return BatchLimits(
         int(configs["max.message.bytes"]),
         "compact" in configs["cleanup.policy"],
@@ -43,6 +55,9 @@ def _limits_from(*items: tuple[str, str]) -> BatchLimits:
         int(configs["message.timestamp.before.max.ms"]),
         int(configs["message.timestamp.after.max.ms"]),
         int(configs.get("max.decompressed.message.bytes", EXPANDED_BYTES_MAX)),
+        _CODECS.get(configs["compression.type"]),
+        # Release 0.6 has stored levels above the maximum.
+        0 if key is None else min(int(configs[level_name]), key.maximum or 0),
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, ClassVar
 
 from msgspec import Struct
@@ -86,6 +86,7 @@ class QueuedBatch(Struct):
     expanded_bytes: int = 0
     """The decompressed size of a compressed batch, or else 0."""
     is_caught_up: bool = False
+    on_complete: Callable[[], None] | None = None
 
     @property
     def batches(self) -> Sequence[LabelledBatch]:
@@ -104,6 +105,8 @@ class QueuedBatch(Struct):
     def complete(self, result: int | Code) -> None:
         """Put the batch's first offset or error code into the response."""
         set_result(self.response, result)
+        if self.on_complete is not None:
+            self.on_complete()
         self.pending.count_down()
 
 

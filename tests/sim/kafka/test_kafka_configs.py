@@ -91,7 +91,8 @@ async def test_every_numeric_config_reads_back_as_set_or_is_refused(scenario):
             refused.add(name)
         else:
             assert (await values(scenario, "t"))[name] == "20000000", name
-    assert refused == {"max.message.bytes", "min.insync.replicas"}
+    levels = {f"compression.{codec}.level" for codec in ("gzip", "lz4", "zstd")}
+    assert refused == {"max.message.bytes", "min.insync.replicas", *levels}
 
 
 @scenario_test()

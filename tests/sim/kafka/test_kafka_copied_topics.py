@@ -7,11 +7,12 @@ import pytest
 from corfu.formats.batches import Codec
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.auto_create_blocks import BLOCKED_MAX
-from corfu.gateway.kafka.handlers.config_defs import TOPIC_DEFS, ConfigSource
+from corfu.gateway.kafka.handlers import produce as produce_handler
+from corfu.gateway.kafka.handlers.config_defs import TOPIC_DEFS, ConfigResourceType, ConfigSource
 from corfu.gateway.kafka.state.errors import Code
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka_admin import DELETE, SET, New, about, alter, codes, configs, names
-from tests.sim.kafka_partitions import batch, batches_in, fetch, produce
+from tests.sim.kafka_partitions import batch, batches_in, consume, fetch, natively, produce
 
 Config = m.CreateTopicsRequest.Config
 UNKNOWN = Code.UNKNOWN_TOPIC_OR_PARTITION
@@ -127,8 +128,55 @@ async def test_decompressed_limit_applies_to_each_record_of_compressed_batches(s
     assert await produce(scenario, *batches, batch(large)) == [0, "INVALID_RECORD", 2]
 
 
+@pytest.mark.parametrize("codec", list(Codec))
 @scenario_test()
-async def test_compression_type_adds_no_codec_that_native_readers_would_need(scenario):
-    await scenario.create("t", configs={"compression.type": "zstd"})
-    assert await produce(scenario, batch("click " * 500)) == [0]
-    assert [each.compression_type for each in batches_in(await fetch(scenario, 0))] == [Codec.NONE]
+async def test_compression_type_is_the_codec_of_every_stored_batch(scenario, codec):
+    name = codec.name.lower() if codec else "uncompressed"
+    await scenario.create("t", configs={"compression.type": name})
+    values = [f"click {n} " * 500 for n in range(40)]
+    plain = batch(*values, producer=7, epoch=0, sequence=0)
+    assert await produce(scenario, plain, plain) == [0, 0]
+    for offset, each in enumerate(Codec, 40):
+        assert await produce(scenario, batch(values[0], codec=each)) == [offset]
+    assert [each.compression_type for each in batches_in(await fetch(scenario, 0))] == [codec] * 6
+    expected = [b"%a" % each for each in values + values[:1] * 5]
+    assert [each.value for each in await consume(scenario)] == expected
+    assert [each.data for each in await natively(scenario)] == expected
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(("name", "levels"), [("gzip", "1 9"), ("lz4", "9 17"), ("zstd", "-50 22")])
+@scenario_test()
+async def test_higher_compression_level_stores_fewer_bytes(scenario, name, levels):
+    await scenario.create("t", configs={"compression.type": name})
+    sizes, value = [], " ".join(f"click {n * n % 977}" for n in range(5000))
+    for offset, level in enumerate(levels.split()):
+        assert not await alter(scenario, "t", (f"compression.{name}.level", SET, level))
+        assert await produce(scenario, batch(value)) == [offset]
+        sizes.append(sum(map(len, (await fetch(scenario, offset)).records)))
+    assert sizes[1] < sizes[0]
+
+
+@scenario_test()
+async def test_batches_that_compression_type_enlarges_are_limited(scenario, monkeypatch):
+    monkeypatch.setattr(produce_handler, "_GROWN_BYTES_MAX", 15_000)
+    given = {"compression.type": "uncompressed", "max.message.bytes": "20000"}
+    await scenario.create("t", configs=given)
+    assert await produce(scenario, batch("x" * 30_000, codec=Codec.ZSTD)) == ["MESSAGE_TOO_LARGE"]
+    fitting = batch("x" * 10_000, codec=Codec.ZSTD)
+    kind = m.ProduceRequest
+    topic = kind.Topic("t", [kind.Partition(0, memoryview(fitting)) for _ in range(2)])
+    (answered,) = (await scenario.ask(kind(None, -1, 30_000, [topic]))).responses
+    assert codes(answered.partition_responses) == [Code.NONE, Code.REQUEST_TIMED_OUT]
+    assert await produce(scenario, fitting) == [1]
+
+
+@scenario_test()
+async def test_values_that_would_not_apply_are_refused_and_file_tuning_is_not(scenario):
+    await scenario.create("t", configs={"segment.bytes": "52428800", "segment.ms": "600000"})
+    unclean = "unclean.leader.election.enable"
+    assert await alter(scenario, "t", (unclean, SET, "true")) == Code.INVALID_CONFIG
+    assert not await alter(scenario, "t", (unclean, SET, "false"))
+    for codec, code in (("gzip", Code.INVALID_CONFIG), ("producer", Code.NONE)):
+        change = "compression.type", SET, codec
+        assert await alter(scenario, "", change, kind=ConfigResourceType.BROKER) == code

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.skipif(native() is None, reason="needs the fast path")
 
 SHARED = 9, 1023, 9, 2**63, 3, 2**40
 NOW_MS = 5000
-LIMITS = BatchLimits(200_000, False, False, 1000, 2**63 - 1, 1 << 30)
+LIMITS = BatchLimits(200_000, False, False, 1000, 2**63 - 1, 1 << 30, None, 0)
 
 
 def batch(sequence, size=1, key=b"k", time_ms=NOW_MS, **more):
