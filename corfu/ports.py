@@ -6,7 +6,7 @@ implementations are in `corfu.runtime`, and the simulator's in `tools.lab.sim`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol, runtime_checkable
 
 from msgspec import Struct
@@ -295,6 +295,9 @@ class Network(Protocol):
 
 
 ReplyHandler = Callable[[Message], bool]
+
+Connect = Callable[[Address], Awaitable[str | None]]
+"""Opens and closes a TCP connection. Returns "", the error, or None if the host is unknown."""
 
 
 class UnansweredError(Exception):

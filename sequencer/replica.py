@@ -37,6 +37,7 @@ from corfu.messages import (
     HOLDS_COUNTER,
     MOVING_COUNTER,
     REQUIRED_COPIES_COUNTER,
+    SERVICES_COUNTER,
     SLOW_CLIENTS_COUNTER,
     AnyRelayAppend,
     DeclareLoss,
@@ -87,7 +88,6 @@ from corfu.messages import (
     ReportClient,
     ReportExposure,
     ReportLatency,
-    ServiceKind,
     SetGoal,
     SetKeyRules,
     SetMaintenance,
@@ -471,8 +471,6 @@ class ReplicaCore:
         )
         retention = retention_of(self.directory)
         holds = trim_holds_of(self.directory, self.state.trim_mark)
-        kinesis = len(self.services.live(ServiceKind.KINESIS, now))
-        pulsar = len(self.services.live(ServiceKind.PULSAR, now))
         archivers = len(self.archive_handler.archivers(now))
         usage = limit_usage(self.state, self.directory, archivers=archivers)
         is_upgraded = self.directory.is_enabled(ClusterFeature.RELEASE_0_7)
@@ -481,9 +479,7 @@ class ReplicaCore:
             "reads_queued": self._scheduler.queued,
             "read_wait_us": round(1e6 * self._scheduler.wait_s(now)),
             "has_gateways": int(self.directory.has_gateways),
-            "last_gateway_failed": int(self.group_handler.has_last_gateway_failed()),
-            "kinesis_gateways": kinesis,
-            "pulsar_gateways": pulsar,
+            SERVICES_COUNTER: self.services.count,
             POLICY_COUNTER: int(self.exposures.policy),
             FINDINGS_COUNTER: 1,
             **self._server_ids.counts(),

@@ -44,7 +44,7 @@ from corfu.messages import (
     UnitStatus,
     findings_in,
 )
-from corfu.ports import DeniedError, Network, UnansweredError, ask_or_none
+from corfu.ports import Connect, DeniedError, Network, UnansweredError, ask_or_none
 from corfu.runtime.driver import Driver
 from corfu.types import OFFSET_MAX, Address, Epoch, Offset, RequestId
 
@@ -66,9 +66,13 @@ Fields = TypeVarTuple("Fields")
 class AdminClient:
     """Sends status and admin requests to replicas and units. Created by `connect_admin`."""
 
-    def __init__(self, driver: Driver, key: AccessKey | None = None) -> None:
+    def __init__(
+        self, driver: Driver, key: AccessKey | None = None, connect: Connect | None = None
+    ) -> None:
         self._driver = driver
         self.key = key
+        self.connect = connect
+        """Tests an address of a gateway. Without it, a status contacts none."""
         self.denials: dict[Address, DeniedError] = {}
         """The replicas that denied the last status request, with their errors."""
         self._listed_as: dict[Address, Address] = {}

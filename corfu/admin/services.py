@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from corfu.errors import UnavailableError
@@ -16,16 +16,13 @@ from corfu.messages import (
     ServiceStatus,
     ServiceUpdated,
 )
-from corfu.ports import Network, ask_or_none
+from corfu.ports import Connect, Network, ask_or_none
 from corfu.types import Address
 
 if TYPE_CHECKING:
     from corfu.client.log_client import LogClient
 
 _REPLY_S = 1.5
-
-Connect = Callable[[Address], Awaitable[str | None]]
-"""Opens and closes a TCP connection. Returns "", the error, or None if the host is unknown."""
 
 
 async def list_services(network: Network, leader: Address) -> tuple[ServiceStatus, ...] | None:

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import replace
-from typing import Protocol, TypeVar
 
 from corfu.health.archive_report import ArchiveReport
 from corfu.health.checks import checked
 from corfu.health.departures import Departure, departures
 from corfu.health.network import affected_units
 from corfu.health.problems import Problem, ProblemCode
-from corfu.health.status import ClusterStatus, Probes
+from corfu.health.status import ClusterStatus, Contacts, Probes
 from corfu.health.summary import is_up
 from corfu.messages import (
     GATEWAYS_GROUP,
     HOLDS_COUNTER,
+    SERVICES_COUNTER,
     SLOW_CLIENTS_COUNTER,
     ArchiveIs,
     CellsAre,
@@ -25,18 +25,13 @@ from corfu.messages import (
     GetGroup,
     GetHolds,
     GetHoles,
-    GetKinesisGateways,
-    GetPulsarGateways,
     GetSlowClients,
     GetSpace,
     GetTail,
     GroupIs,
     HoldsAre,
     HolesAre,
-    KinesisGatewaysAre,
-    KinesisGatewayStatus,
-    PulsarGatewaysAre,
-    PulsarGatewayStatus,
+    ServiceStatus,
     SlowClientsAre,
     SpaceIs,
     TailIs,
@@ -47,6 +42,7 @@ from .admin_client import SERVER_TIMEOUT_S, AdminClient, awaits_probe
 from .archive_status import probe_archivers, read_archive, read_loss
 from .client_path import probe_paths
 from .hole_search import HoleSearch, age_of
+from .services import contact_services, list_services
 
 HOLE_AGE_MS = 2000
 """Minimum age of a reported hole.
@@ -59,13 +55,6 @@ _HOLE_SEARCH_OFFSETS = 4096
 
 _PROBES_FRESH_S = 10.0
 """How long a poller reuses `Probes`, unless the layout or the set of running servers changes."""
-
-S = TypeVar("S", KinesisGatewayStatus, PulsarGatewayStatus, covariant=True)
-
-
-class _Gateways(Protocol[S]):
-    @property
-    def gateways(self) -> tuple[S, ...]: ...
 
 
 async def collect_status(
@@ -88,14 +77,22 @@ async def collect_status(
     status = replace(status, probes=await _probes(client, status, budget_s, before))
     status = await _ask_servers(client, status)
     # These requests are concurrent, so a leader that has just failed costs only one timeout.
-    status, holes, left, archive = await asyncio.gather(
+    status, (services, contacts), holes, left, archive = await asyncio.gather(
         _ask_leader(client, status),
+        _services(client, status, before),
         _holes(client, status),
         _departed_units(client, status, before, budget_s, wall),
         _archive(client, status, before, budget_s),
     )
-    status = replace(status, holes=holes, left=left, archive=archive)
-    announced = {"has_archive": archive, "has_gateways": status.cells, HOLDS_COUNTER: status.holds}
+    status = replace(
+        status, services=services, contacts=contacts, holes=holes, left=left, archive=archive
+    )
+    announced = {
+        "has_archive": archive,
+        "has_gateways": status.cells,
+        HOLDS_COUNTER: status.holds,
+        SERVICES_COUNTER: services,
+    }
     if any(status.leader_with(counter) and found is None for counter, found in announced.items()):
         name = f"replica {status.best.replica}"
         text = f"the leader, {name}, has not answered all requests, so this report is incomplete"
@@ -148,21 +145,9 @@ async def _ask_servers(client: AdminClient, status: ClusterStatus) -> ClusterSta
 async def _ask_leader(client: AdminClient, status: ClusterStatus) -> ClusterStatus:
     """Add the leader's reports. Each is requested only if the leader's counters announce it."""
     at = status.leader_with
-    (group, cells, kinesis, pulsar), idle, holds, slow = await asyncio.gather(
-        asyncio.gather(
-            client.fetch(at("has_gateways"), GroupIs, GetGroup, GATEWAYS_GROUP),
-            client.fetch(at("has_gateways"), CellsAre, GetCells),
-            _with_keys(
-                lambda url: client.fetch(
-                    at("kinesis_gateways"), KinesisGatewaysAre, GetKinesisGateways, url
-                )
-            ),
-            _with_keys(
-                lambda url: client.fetch(
-                    at("pulsar_gateways"), PulsarGatewaysAre, GetPulsarGateways, url
-                )
-            ),
-        ),
+    group, cells, idle, holds, slow = await asyncio.gather(
+        client.fetch(at("has_gateways"), GroupIs, GetGroup, GATEWAYS_GROUP),
+        client.fetch(at("has_gateways"), CellsAre, GetCells),
         client.fetch(at("archive_idle"), ArchiveIs, GetArchive, False),
         client.fetch(at(HOLDS_COUNTER), HoldsAre, GetHolds),
         client.fetch(at(SLOW_CLIENTS_COUNTER), SlowClientsAre, GetSlowClients),
@@ -171,22 +156,23 @@ async def _ask_leader(client: AdminClient, status: ClusterStatus) -> ClusterStat
         status,
         gateways=group.members if group else None,
         cells=cells.cells if cells else None,
-        kinesis=kinesis,
-        pulsar=pulsar,
         idle_archivers=idle.archivers if idle else None,
         holds=holds,
         slow_clients=slow.clients if slow else (),
     )
 
 
-async def _with_keys(ask: Callable[[str], Awaitable[_Gateways[S] | None]]) -> tuple[S, ...]:
-    """List the gateways, and then ask for each one's report with the counters of its keys."""
-    listed = reply.gateways if (reply := await ask("")) else ()
-    replies = await asyncio.gather(*(ask(each.url) for each in listed))
-    return tuple(
-        new.gateways[0] if new and new.gateways else old
-        for old, new in zip(listed, replies, strict=True)
-    )
+async def _services(
+    client: AdminClient, status: ClusterStatus, before: ClusterStatus | None
+) -> tuple[tuple[ServiceStatus, ...] | None, Contacts]:
+    """List the services, and contact their addresses as often as the servers are probed."""
+    leader = status.leader_with(SERVICES_COUNTER)
+    services = None if leader is None else await list_services(client.driver, leader)
+    if services is None or client.connect is None:
+        return services, {}
+    if before is not None and before.probes is status.probes:
+        return services, before.contacts
+    return services, await contact_services(services, client.connect)
 
 
 async def _archive(

@@ -22,6 +22,7 @@ from . import (
     network,
     placement,
     replicas,
+    services,
     units,
     versions,
 )
@@ -64,6 +65,7 @@ CHECKS: tuple[Callable[[ClusterStatus], Iterable[Problem]], ...] = (
     network.network_remarks,
     _limit_remarks,
     placement.placement_problems,
+    services.expected_service_problems,
     gateways.gateway_problems,
     gateways.topic_problems,
     gateways.certificate_remarks,

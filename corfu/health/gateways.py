@@ -7,11 +7,10 @@ from collections.abc import Iterator
 from corfu.client.directory.gateway_level import gateway_level
 from corfu.cluster.kafka_gateways import (
     COPIES_CONFIG,
-    listeners_in_label,
     name_in_label,
     stored_copies,
 )
-from corfu.messages import CUT_OFF_SUFFIX, EXTENDED_LEVEL, NO_ARCHIVER_SUFFIX, STANDBY_SUFFIX
+from corfu.messages import CUT_OFF_SUFFIX, EXTENDED_LEVEL, NO_ARCHIVER_SUFFIX
 from corfu.text.display import duration_text
 
 from .problems import CLUSTER, Problem, ProblemCode
@@ -27,12 +26,7 @@ def gateway_problems(status: ClusterStatus) -> Iterator[Problem]:
     """Report the Kafka gateways that are absent, are cut off from servers, or lack a listener."""
     if status.gateways == ():
         text = "no Kafka gateway is running, so no Kafka partition has a leader"
-        if status.leader_with("last_gateway_failed"):
-            text += ": the last one stopped answering"
-            yield Problem(ProblemCode.GATEWAY_DOWN, CLUSTER, text, "start a gateway")
-        else:
-            yield Problem(ProblemCode.GATEWAYS_INCOMPLETE, CLUSTER, text)
-    offered = []
+        yield Problem(ProblemCode.GATEWAYS_INCOMPLETE, CLUSTER, text)
     for each in status.gateways or ():
         name = f"gateway {name_in_label(each.label)}"
         if each.label.endswith(CUT_OFF_SUFFIX):
@@ -47,11 +41,14 @@ def gateway_problems(status: ClusterStatus) -> Iterator[Problem]:
             text = f"{name} reaches no archiver, so its consumers cannot read evicted records"
             remedy = "check the network between them, or stop that gateway"
             yield Problem(ProblemCode.GATEWAY_CUT_OFF, name, text, remedy)
-        if each.label.endswith(STANDBY_SUFFIX):
+    offered = []
+    for gateway in status.kafka_gateways:
+        if gateway.is_standby:
+            name = f"gateway {gateway.name}"
             text = f"{name} is on standby, because it lacks a listener that the others have"
             yield Problem(ProblemCode.LISTENER_MISSING, name, text, SAME_LISTENERS_REMEDY)
-        elif titles := set(listeners_in_label(each.label)):
-            offered.append(titles)
+        elif gateway.listeners:
+            offered.append(set(gateway.listeners))
     common = set.intersection(*offered) if offered else set()
     # While a listener is being added, the clients of the common ones are served.
     code = ProblemCode.GATEWAYS_INCOMPLETE if common else ProblemCode.LISTENER_MISSING

@@ -84,7 +84,6 @@ class ProblemCode(enum.Enum):
     DELETION_HELD = _NOTE, "A group, a mirror or a table holds back a deletion."
     TRIM_HELD = _NOTE, "Kafka gateways or topics hold back a trim or retention."
 
-    GATEWAY_DOWN = _DEGRADED, "A gateway is not running."
     SERVICE_DOWN = _DEGRADED, "An expected gateway, archiver, mirror or backup is not running."
     SERVICE_STALLED = _DEGRADED, "A task of a service has made no progress for 30 seconds."
     SERVICE_UNREACHABLE = _DEGRADED, "A gateway's address takes no connection from this machine."
@@ -92,7 +91,7 @@ class ProblemCode(enum.Enum):
     LISTENER_MISSING = _DEGRADED, "A gateway lacks a listener that its clients need."
     TOPIC_COPIES = _DEGRADED, "A topic requires more copies than the cluster guarantees."
     GATEWAYS_INCOMPLETE = _NOTE, "No Kafka gateway runs, or only some have a new listener."
-    MIRROR_FAILING = _DEGRADED, "A mirror cannot continue."
+    MIRROR_FAILING = _DEGRADED, "A mirror lags, or cannot repeat an erasure."
 
     EXPOSED = _DEGRADED, "Other machines can reach a process without keys or TLS."
     VERSION_UNSUPPORTED = _DEGRADED, "A server is more than one release behind."

@@ -3,22 +3,32 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 
 from msgspec.structs import asdict
 
 from corfu.messages import ServiceKind, ServiceReport, ServiceState, ServiceStatus
 from corfu.text.display import duration_text
 from corfu.text.escaping import escape_name
-from corfu.types import Address
 
 from .problems import Problem, ProblemCode
+from .status import ClusterStatus, Contacts
 
 STALLED_S = 30
 """A task is reported after this long without progress."""
 
-Contacts = Mapping[Address, str | None]
-"""The result of `probe_tcp` for each contacted address."""
+
+def expected_service_problems(status: ClusterStatus) -> Iterator[Problem]:
+    """Like `service_problems`, without the silent archivers that the archive's check reports."""
+    down = {str(each.address) for each in status.archive.down} if status.archive else set()
+    services = [
+        each
+        for each in status.services or ()
+        if each.error
+        or each.report.kind is not ServiceKind.ARCHIVER
+        or each.report.name not in down
+    ]
+    return service_problems(services, status.contacts)
 
 
 def service_problems(services: Sequence[ServiceStatus], contacts: Contacts) -> Iterator[Problem]:

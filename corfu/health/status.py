@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
 
+from corfu.cluster.kafka_gateways import listeners_in_label, name_in_label
 from corfu.cluster.placement import UnitLocation, location_of
 from corfu.messages import (
     NO_FINDINGS,
@@ -17,6 +18,9 @@ from corfu.messages import (
     MemberStatus,
     PulsarGatewayStatus,
     ReplicaFindings,
+    ServiceReport,
+    ServiceState,
+    ServiceStatus,
     SlowClient,
     StatusIs,
     TailIs,
@@ -30,6 +34,9 @@ from .summary import is_up
 
 COMMIT_US = "commit_us"
 """Name of the server counter with the recent mean commit time, in microseconds."""
+
+Contacts = Mapping[Address, str | None]
+"""The result of a `Connect` to each address of the running gateways."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +80,14 @@ class Probes:
     at: float = 0.0
     problems: tuple[Problem, ...] = ()
     answer_s: Mapping[Address, float] = field(default_factory=dict)
+
+
+class KafkaGateway(NamedTuple):
+    """A running Kafka gateway, with the titles of its listeners if it reports them."""
+
+    name: str
+    listeners: tuple[str, ...]
+    is_standby: bool
 
 
 class NewestBackup(NamedTuple):
@@ -127,8 +142,9 @@ class ClusterStatus:
     """The live Kafka gateways, if one has ever run."""
     cells: tuple[Cell, ...] | None = None
     """The directory cells, if a Kafka gateway has ever run."""
-    kinesis: tuple[KinesisGatewayStatus, ...] = ()
-    pulsar: tuple[PulsarGatewayStatus, ...] = ()
+    services: tuple[ServiceStatus, ...] | None = None
+    """The expected and the running services, if there are any."""
+    contacts: Contacts = field(default_factory=dict)
 
     findings: tuple[Problem, ...] = ()
     """The results of all checks, of any severity. `checked` sets them."""
@@ -236,6 +252,29 @@ class ClusterStatus:
             for unit in self.best.units
             if is_up(unit) and (counters := self.counts.get(unit.address))
         }
+
+    @property
+    def running(self) -> list[ServiceReport]:
+        """The reports of the running services."""
+        return [each.report for each in self.services or () if each.state is ServiceState.RUNNING]
+
+    @property
+    def kinesis(self) -> tuple[KinesisGatewayStatus, ...]:
+        """The counters of the running Kinesis gateways."""
+        return tuple(each.kinesis for each in self.running if each.kinesis is not None)
+
+    @property
+    def pulsar(self) -> tuple[PulsarGatewayStatus, ...]:
+        """The counters of the running Pulsar gateways."""
+        return tuple(each.pulsar for each in self.running if each.pulsar is not None)
+
+    @property
+    def kafka_gateways(self) -> list[KafkaGateway]:
+        """The Kafka gateways that the leader has heard from: members, and those on standby."""
+        labels = (each.label for each in self.gateways or () if each.label)
+        members = [KafkaGateway(name_in_label(e), listeners_in_label(e), False) for e in labels]
+        standby = [KafkaGateway(e.name, e.listeners, True) for e in self.running if e.is_standby]
+        return members + [e for e in standby if all(e.name != each.name for each in members)]
 
     @property
     def archivers(self) -> tuple[ArchiverInfo, ...]:

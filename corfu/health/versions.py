@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from corfu.cluster.kafka_gateways import name_in_label, stored_versions
+from corfu.cluster.kafka_gateways import stored_versions
 from corfu.cluster.version_skew import package_version, skew_text
 from corfu.text.escaping import escape_name
 from corfu.types import Address
@@ -32,7 +32,7 @@ def server_versions(status: ClusterStatus) -> list[ServerVersion]:
         ("unit", each.unit, each.address) for each in status.best.units if is_up(each)
     )
     stored = stored_versions(status.cells or ())
-    gateways = sorted(name_in_label(each.label) for each in status.gateways or () if each.label)
+    gateways = sorted(each.name for each in status.kafka_gateways)
     return [
         *(
             ServerVersion(role, str(id_), package_version(status.counts.get(at, ())), at)

@@ -34,8 +34,6 @@ CUT_OFF_SUFFIX = " units=unreachable"
 """The end of a gateway's member label while it cannot reach the storage units."""
 NO_ARCHIVER_SUFFIX = " archive=silent"
 """The end of a Kafka gateway's label while it reaches the units, but no archiver."""
-STANDBY_SUFFIX = " state=standby"
-"""Ends the label of a gateway that takes no slots because it lacks a listener."""
 
 
 class SlotMapping(enum.IntEnum):

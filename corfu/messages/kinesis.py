@@ -77,27 +77,14 @@ class KinesisGatewayStatus(Struct, frozen=True):
 
 @numbered(207, Role.WRITER)
 class ReportKinesisGateway(SequencerMessage, frozen=True):
-    """Heartbeat of a Kinesis gateway, which the leader keeps only in memory.
-
-    The reply is a `KinesisGatewaysAre` without gateways.
-    """
+    """Heartbeat of a Kinesis gateway of release 0.6."""
 
     status: KinesisGatewayStatus
     is_stopping: bool
 
 
-@numbered(208, Role.READER)
-class GetKinesisGateways(SequencerMessage, frozen=True):
-    """Tool to leader: list the Kinesis gateways that have reported recently.
-
-    The counters of keys are large, so they are sent only if `url` selects one gateway.
-    """
-
-    url: str = ""
-
-
 @numbered(209, reply=True)
 class KinesisGatewaysAre(SequencerMessage, frozen=True):
-    """Leader to tool: the live Kinesis gateways, sorted by URL."""
+    """Reply to `ReportKinesisGateway`, without gateways."""
 
     gateways: tuple[KinesisGatewayStatus, ...]

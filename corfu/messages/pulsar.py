@@ -58,21 +58,14 @@ class PulsarGatewayStatus(Struct, frozen=True):
 
 @numbered(176, Role.WRITER)
 class ReportPulsarGateway(SequencerMessage, frozen=True):
-    """Heartbeat of a Pulsar gateway. The reply is a `PulsarGatewaysAre` without gateways."""
+    """Heartbeat of a Pulsar gateway of release 0.6."""
 
     status: PulsarGatewayStatus
     is_stopping: bool
 
 
-@numbered(177, Role.READER)
-class GetPulsarGateways(SequencerMessage, frozen=True):
-    """Tool to leader: list the Pulsar gateways, or select one by `url` to get its keys too."""
-
-    url: str = ""
-
-
 @numbered(178, reply=True)
 class PulsarGatewaysAre(SequencerMessage, frozen=True):
-    """Leader to tool: the live Pulsar gateways, sorted by URL."""
+    """Reply to `ReportPulsarGateway`, without gateways."""
 
     gateways: tuple[PulsarGatewayStatus, ...]

@@ -16,6 +16,9 @@ from corfu.types import Address
 SERVICES_MAX = 512
 """A cluster expects at most this many services."""
 
+SERVICES_COUNTER = "services"
+"""The leader's counter that is positive if `GetServices` may list any."""
+
 SERVICE_REPORT_BYTES_MAX = 56_000
 """The limit on an encoded `ServiceHeartbeat`, and on a `ServicesAre` with several services."""
 
@@ -70,6 +73,8 @@ class ServiceReport(Struct, frozen=True):
         is_expected: Whether the cluster should expect it from now on. This is false until its start
             has succeeded, so that a mistyped command leaves nothing behind.
         pulsar, kinesis: The counters of such a gateway.
+        listeners: The titles of a Kafka gateway's listeners.
+        is_standby: Whether it waits outside its group, because it lacks a listener of the others.
     """
 
     kind: ServiceKind
@@ -80,6 +85,8 @@ class ServiceReport(Struct, frozen=True):
     is_expected: bool = True
     pulsar: PulsarGatewayStatus | None = None
     kinesis: KinesisGatewayStatus | None = None
+    listeners: tuple[str, ...] = ()
+    is_standby: bool = False
 
 
 @numbered(540, Role.WRITER)

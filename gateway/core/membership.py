@@ -11,7 +11,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
-from itertools import count, groupby
+from itertools import groupby
 
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
@@ -22,9 +22,7 @@ from corfu.messages import (
     GATEWAYS_GROUP,
     MEMBER_LABEL_MAX,
     NO_ARCHIVER_SUFFIX,
-    STANDBY_SUFFIX,
     GetGroup,
-    GroupHeartbeat,
     GroupHeartbeatReply,
     GroupId,
     GroupIs,
@@ -32,7 +30,6 @@ from corfu.messages import (
     MemberStatus,
     RangeCursor,
 )
-from corfu.messages.overloads import first_heartbeat_number
 from corfu.runtime.loggers import LOG
 from corfu.types import Offset, Position
 
@@ -232,24 +229,7 @@ async def live_gateways(
     log: LogClient, deadline: float, group: str = GATEWAYS_GROUP
 ) -> tuple[MemberStatus, ...]:
     """Return the live gateways. One that a new sequencer leader has not heard from has no label."""
-    members = (await get_group(log, deadline, group)).members
-    return tuple(each for each in members if not each.label.endswith(STANDBY_SUFFIX))
-
-
-async def report_standby(log: LogClient, member: int, label: str) -> None:
-    """List a gateway on standby in `corfu status`, until cancelled. A leaving member gets no slots.
-
-    `member` must not be the id under which the gateway joins later. May raise UnavailableError.
-    """
-    group = (await get_group(log, log.endpoint.now() + _REQUEST_TIMEOUT_S)).summary.group
-    identity = GATEWAYS_GROUP, group, MemberId(member)
-    for number in count(first_heartbeat_number(0)):
-        heartbeat = GroupHeartbeat(
-            log.endpoint.new_request(), *identity, number, label + STANDBY_SUFFIX, (), (), (), True
-        )
-        deadline = log.endpoint.now() + _REQUEST_TIMEOUT_S
-        await log.directory.ask(heartbeat, deadline, "report the standby")
-        await log.endpoint.sleep(_WITHDRAWN_HEARTBEAT_S)
+    return (await get_group(log, deadline, group)).members
 
 
 async def get_group(log: LogClient, deadline: float, group: str = GATEWAYS_GROUP) -> GroupIs:

@@ -269,7 +269,6 @@ class GroupCoordinator:
 
     def _drop(self, member: MemberSession) -> None:
         del self._by_silence[member], member.group.members[member.id]
-        member.group.has_timed_out = not member.is_leaving
         last, member.last = member.last, None
         if not member.group.of_gateways:
             owned = member.group.owned.get(member.id, ())

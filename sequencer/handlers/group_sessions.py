@@ -51,8 +51,6 @@ class GroupSessions:
         """Whether all slots are being revoked, so that the slot mapping can change."""
         self.is_mapping_fixed = False
         """Whether the group has progress by slot besides its cursors (`done-fixes-mapping`)."""
-        self.has_timed_out = False
-        """Whether the session that ended last was that of a member which had not asked to leave."""
         self._row, self.mapping = b"", mapping
         self._since_reset = RangeTable.unpack(row)
         """The ranges after the last reset or change of mapping, or at the start of the term."""

@@ -13,12 +13,10 @@ from heapq import nsmallest
 from corfu.messages import (
     CUT_OFF_SUFFIX,
     GATEWAY_GROUPS,
-    GATEWAYS_GROUP,
     GROUP_SLOTS,
     GROUP_STREAMS_MAX,
     HOLDS_PER_MESSAGE_MAX,
     QUEUE_GROUP_SUFFIX,
-    STANDBY_SUFFIX,
     AnnouncePurge,
     ChangeGroupInputs,
     GetGroup,
@@ -171,11 +169,6 @@ class ConsumerGroupHandler:
         if self._current_coordinator is not None:
             self._current_coordinator.end()
             self._current_coordinator = None
-
-    def has_last_gateway_failed(self) -> bool:
-        """Return True if no Kafka gateway runs, and the last one timed out in this term."""
-        group = self.sessions(GATEWAYS_GROUP)
-        return group is not None and group.has_timed_out and not group.members
 
     # Methods for `leader/group_scanner.py`.
 
@@ -476,9 +469,8 @@ class ConsumerGroupHandler:
         for id_, member in group.members.items():
             target = group.targets.of(id_)
             heartbeat = None if member.last is None else member.last[0]
-            # `corfu status` must report a gateway that has withdrawn or is on standby.
-            suffixes = CUT_OFF_SUFFIX, STANDBY_SUFFIX
-            is_idle = group.of_gateways and heartbeat and heartbeat.label.endswith(suffixes)
+            # `corfu status` must report a gateway that has withdrawn.
+            is_idle = group.of_gateways and heartbeat and heartbeat.label.endswith(CUT_OFF_SUFFIX)
             if target != NO_SLOTS or id_ in group.owned or is_idle:
                 label, in_progress = (
                     ("", ()) if heartbeat is None else (heartbeat.label, heartbeat.in_progress)

@@ -18,8 +18,6 @@ from corfu.messages import (
     REPORT_VALID_S,
     SERVICE_REPORT_BYTES_MAX,
     SERVICES_MAX,
-    GetKinesisGateways,
-    GetPulsarGateways,
     GetServices,
     KinesisGatewaysAre,
     Message,
@@ -74,8 +72,6 @@ class ServiceHandler:
         self.requests: dict[type[Message], RequestHandler] = {
             ServiceHeartbeat: self._on_heartbeat,
             GetServices: self._on_get,
-            GetKinesisGateways: self._on_get_gateways,
-            GetPulsarGateways: self._on_get_gateways,
             RemoveService: self._on_remove,
             ReportKinesisGateway: self._on_old_report,
             ReportPulsarGateway: self._on_old_report,
@@ -90,6 +86,11 @@ class ServiceHandler:
     def on_deposed(self) -> None:
         """Discard the heartbeats of the term."""
         self._heard, self._leads_since = {}, None
+
+    @property
+    def count(self) -> int:
+        """See `SERVICES_COUNTER`."""
+        return max(len(self._heard), self._core.directory.count(Kind.SERVICE))
 
     def live(self, kind: ServiceKind, now: float) -> list[ServiceReport]:
         """Return the reports of the running services of one kind."""
@@ -232,16 +233,6 @@ class ServiceHandler:
                 break
             count += 1
         return ServicesAre(message.request, tuple(rest[:count]), count < len(rest))
-
-    async def _on_get_gateways(self, message: GetKinesisGateways | GetPulsarGateways) -> Message:
-        now, url = self._leader.now, message.url
-        if isinstance(message, GetKinesisGateways):
-            kinesis = [e.kinesis for e in self.live(ServiceKind.KINESIS, now) if e.kinesis]
-            kinesis = [e if url else replace(e, keys=()) for e in kinesis if url in ("", e.url)]
-            return KinesisGatewaysAre(message.request, tuple(sorted(kinesis, key=lambda e: e.url)))
-        pulsar = [e.pulsar for e in self.live(ServiceKind.PULSAR, now) if e.pulsar]
-        pulsar = [e if url else replace(e, keys=()) for e in pulsar if url in ("", e.url)]
-        return PulsarGatewaysAre(message.request, tuple(sorted(pulsar, key=lambda e: e.url)))
 
     async def _on_remove(self, message: RemoveService) -> Message:
         id_ = ServiceId(message.kind, message.name)

@@ -146,6 +146,7 @@ class Broker:
         self.node = NO_NODE
         self.member = rng.randrange(1, 2**64)
         self.ready = asyncio.Event()
+        self.is_standby = False
         self.scheduler = SliceScheduler()
         self.registry = StreamRegistry(log, Interface.KAFKA)
         self.discovery = DiscoveryIndex(log.directory)
@@ -305,7 +306,13 @@ class Broker:
         name = str(Address(self.host, self.port))
         addresses = tuple(Address(each.host, each.port) for each in self.listeners if is_ready)
         return ServiceReport(
-            ServiceKind.KAFKA, name, installed_version(), addresses, is_expected=is_ready
+            ServiceKind.KAFKA,
+            name,
+            installed_version(),
+            addresses,
+            is_expected=is_ready,
+            listeners=tuple(each.title for each in self.listeners),
+            is_standby=self.is_standby,
         )
 
     async def checkpoint(self) -> None:
@@ -387,6 +394,7 @@ class Broker:
         await run_until_first(
             retry_until_available(self.log, lambda: wait_on_standby(self)), self._stopping.wait()
         )
+        self.is_standby = False
         if self._stopping.is_set():
             return
         await run_until_first(

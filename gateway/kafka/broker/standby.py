@@ -8,13 +8,12 @@ over when the last gateway with the old listener stops.
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
 from corfu.client.log_client import LogClient
-from corfu.gateway.core.membership import live_gateways, report_standby
-from corfu.gateway.core.tasks import LOG, POLL_INTERVAL_S, run_until_first
+from corfu.gateway.core.membership import live_gateways
+from corfu.gateway.core.tasks import LOG, POLL_INTERVAL_S
 from corfu.gateway.kafka.state.listeners import Listener
 from corfu.gateway.kafka.state.model import GatewayNode, GatewayState
 
@@ -28,9 +27,8 @@ class RegisteredGateway(Protocol):
     """The parts of the broker that standby needs."""
 
     log: LogClient
-    rng: random.Random
     node: int
-    label: str
+    is_standby: bool
     listeners: tuple[Listener, ...]
     ready: asyncio.Event
 
@@ -68,14 +66,10 @@ async def wait_on_standby(broker: RegisteredGateway) -> None:
             "no partitions until they stop: give all gateways the same listeners",
             " and ".join(missing),
         )
+        broker.is_standby = True
         broker.ready.set()
-        member = broker.rng.randrange(1, 2**64)
-        await run_until_first(report_standby(log, member, broker.label), _wait_for_others(broker))
-
-
-async def _wait_for_others(broker: RegisteredGateway) -> None:
-    while await _missing_now(broker):
-        await broker.log.endpoint.sleep(POLL_INTERVAL_S)
+        while await _missing_now(broker):
+            await log.endpoint.sleep(POLL_INTERVAL_S)
 
 
 async def _missing_now(broker: RegisteredGateway) -> list[str]:

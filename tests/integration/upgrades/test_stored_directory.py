@@ -63,7 +63,7 @@ def test_rows_of_streams_groups_and_erasures_are_decoded(stored):
     topic = directory.stream_id("gone")
     assert is_deleted_topic(directory, state_of(directory, topic))
     assert bounds_of(directory, topic).deleted == 2056
-    usage = limit_usage(state, directory, archivers=0, kinesis=0, pulsar=0)
+    usage = limit_usage(state, directory, archivers=0)
     assert usage[ClusterLimit.KAFKA_PARTITIONS] == Usage(3, 100_000)
 
 

@@ -18,7 +18,6 @@ from corfu.messages import (
     COMMANDS_STREAM,
     GATEWAYS_GROUP,
     GROUP_SLOTS,
-    STANDBY_SUFFIX,
     STREAMS_MAX,
     Cell,
     GetShapes,
@@ -111,7 +110,7 @@ async def test_gateway_without_bit_43_may_only_report_a_standby(world):
     group, _ = find_group(world.agreed(), GATEWAYS_GROUP)
 
     async def send(leaving):
-        fields = GATEWAYS_GROUP, group, 7, 1, STANDBY_SUFFIX, (), (), (), leaving
+        fields = GATEWAYS_GROUP, group, 7, 1, " state=standby", (), (), (), leaving
         message = GroupHeartbeat(log.endpoint.new_request(), *fields)
         return await client.ask(message, world.within(), "")
 

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from corfu.admin.services import read_services
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.levels import member_label
@@ -80,6 +81,8 @@ async def test_tls_gateway_beside_a_plain_one_leads_nothing_and_stops_cleanly(sc
     await asyncio.sleep(10)
     assert await advertised(scenario.gateways[0]) == ({("gateway1", PORT)}, True)
     assert caplog.text.count("on standby: the other gateways have the listener PLAINTEXT") == 1
+    services = await read_services(await scenario.log())
+    assert [each.report.is_standby for each in services] == [False, True]
     tls.stop()
     await asyncio.sleep(1)
     assert tls.group is None

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from corfu.admin.services import read_services
 from corfu.cluster.rights import Operation, QuotaChange, QuotaKind, ResourceType, Rule
 from corfu.errors import CorfuError, NotMarkedError
 from corfu.gateway.core.usage import KeyUsage
@@ -13,8 +14,6 @@ from corfu.messages import (
     KEEP_FOREVER,
     REPORT_KEYS_MAX,
     ArchiveConfig,
-    GetKinesisGateways,
-    KinesisGatewaysAre,
     PolicyOwner,
     StreamChange,
     StreamPolicy,
@@ -153,13 +152,6 @@ async def test_quotas_refuse_puts_and_reads_delay_events_and_limit_shards(scenar
 
 @kinesis_test(keys="on")
 async def test_metrics_have_the_bytes_throttling_and_denials_of_recently_active_keys(scenario):
-    async def reported(url):
-        request = GetKinesisGateways(site.log.endpoint.new_request(), url)
-        reply = await site.log.directory.expect(
-            KinesisGatewaysAre, request, scenario.deadline(), "list"
-        )
-        return reply.gateways
-
     site = await Site.open(scenario)
     site.host.app._usage.update({f"{n:0249}": KeyUsage(*[2**62] * 5) for n in range(200)})
     shop = await site.client("shop")
@@ -169,8 +161,9 @@ async def test_metrics_have_the_bytes_throttling_and_denials_of_recently_active_
     await shop.read(await shop.iterator(name="shop.s"))
     assert await shop.error("ListShards", StreamName="bank") == DENIED
     await asyncio.sleep(5)
-    (listed,), (gateway,) = await reported(""), await reported("http://kinesis")
-    assert (listed.keys, len(gateway.keys)) == ((), REPORT_KEYS_MAX)
+    (service,) = await read_services(site.log)
+    gateway = service.report.kinesis
+    assert len(gateway.keys) == REPORT_KEYS_MAX
     values = {
         (name.split("_")[3], labels.get("direction")): value
         for name, _, samples in kinesis_counters([gateway])

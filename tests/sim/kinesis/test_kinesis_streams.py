@@ -4,11 +4,12 @@ import asyncio
 
 import pytest
 
+from corfu.admin.services import read_services
 from corfu.gateway.core.http_exchange import BODY_S, STALL_S
 from corfu.gateway.core.kinesis_rows import TABLE
 from corfu.gateway.core.memory import STALLED_S
 from corfu.gateway.kinesis import aggregates
-from corfu.messages import REPORT_VALID_S, GetKinesisGateways, StreamPolicy
+from corfu.messages import REPORT_VALID_S, ServiceState, StreamPolicy
 from corfu.transactional.tables import Table
 from tests.sim.kafka.turns import calls_per_turn
 from tests.sim.kinesis.site import (
@@ -322,20 +323,17 @@ async def test_large_aggregate_is_unpacked_in_many_turns(scenario, monkeypatch):
 @pytest.mark.more
 @kinesis_test()
 async def test_leader_lists_a_gateway_with_its_counters_until_it_dies(scenario):
-    async def listed():
-        request = GetKinesisGateways(log.endpoint.new_request())
-        return (await log.directory.ask(request, scenario.deadline(), "list")).gateways
-
     client, log = await scenario.kinesis(), await scenario.log()
     await client.create()
     await client.put(b"data")
     await client.data()
     await client.error("ListShards", StreamName="missing")
     await asyncio.sleep(2.5)
-    (gateway,) = await listed()
+    (service,) = await read_services(log)
+    gateway = service.report.kinesis
     counters = gateway.counters
     assert (gateway.url, counters.requests, counters.refused) == ("http://kinesis", 5, 1)
     assert (counters.bytes_put, counters.records_read, counters.bytes_read) == (5, 1, 5)
     client.host.kill()
     await asyncio.sleep(REPORT_VALID_S)
-    assert await listed() == ()
+    assert [each.state for each in await read_services(log)] == [ServiceState.SILENT]

@@ -84,20 +84,22 @@ async def test_gateway_that_is_cut_off_from_the_units_is_a_problem_in_every_view
 
 
 @scenario_test(gateways=1, network=RELIABLE_NETWORK)
-async def test_death_of_the_last_gateway_is_a_problem_and_its_clean_stop_a_remark(scenario):
-    poller, text, (gateway,) = Poller(scenario), "no Kafka gateway is running", scenario.gateways
+async def test_gateway_that_is_dead_or_takes_no_connection_is_a_problem_in_every_view(scenario):
+    async def refuse(_address):
+        return "Connection refused"
+
+    poller, (gateway,) = Poller(scenario), scenario.gateways
     gateway.kill()
     await asyncio.sleep(20)
     (problem,) = await poller.problems()
-    assert text in problem
+    assert "corfu service remove kafka gateway1:9092" in problem
     gateway.start()
     await asyncio.sleep(10)
     assert await poller.problems() == []
-    assert text not in str(poller.snapshot.remarks)
-    gateway.stop()
-    await asyncio.sleep(20)
-    assert await poller.problems() == []
-    assert text in str(poller.snapshot.remarks)
+    poller.client.connect = refuse
+    await asyncio.sleep(10)
+    (problem,) = await poller.problems()
+    assert "takes no connection" in problem
 
 
 @cluster_test(**CHAIN)

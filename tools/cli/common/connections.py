@@ -20,6 +20,7 @@ from corfu.messages import StatusIs
 from corfu.ports import DeniedError
 from corfu.runtime.endpoint import client_driver
 from corfu.runtime.key_files import find_cluster_keys
+from corfu.runtime.tcp_probe import probe_tcp
 from corfu.types import Address, ClusterId, Epoch, GoalId, ReplicaId, UnitId
 
 from .common_options import CommonOptions
@@ -41,7 +42,7 @@ async def connect_admin_with_key(
 ) -> AsyncIterator[AdminClient]:
     """Open an admin client with the given access key, or none, ignoring the command's key."""
     async with client_driver(replicas, cluster, key=key) as driver:
-        yield AdminClient(driver, key)
+        yield AdminClient(driver, key, probe_tcp)
 
 
 async def with_any_key(

@@ -5,29 +5,30 @@ from __future__ import annotations
 from msgspec.structs import asdict
 
 from corfu.client.directory.gateway_level import gateway_level
-from corfu.cluster.kafka_gateways import listeners_in_label, name_in_label, stored_versions
+from corfu.cluster.kafka_gateways import stored_versions
+from corfu.health.services import service_json
 from corfu.health.status import ClusterStatus
-from corfu.messages import STANDBY_SUFFIX, KinesisGatewayStatus, PulsarGatewayStatus
+from corfu.messages import KinesisGatewayStatus, PulsarGatewayStatus
 from corfu.text.display import counted
 
 
 def gateways_json(status: ClusterStatus) -> dict[str, object]:
-    """Return the gateway level, and each gateway that the leader has heard from."""
+    """Return the gateway level, each gateway that the leader has heard from, and all services."""
     versions = stored_versions(status.cells or ())
     return {
         "gateway_level": gateway_level(status.cells or ()),
         "gateways": [
             {
-                "address": name_in_label(each.label),
-                "listeners": list(listeners_in_label(each.label)),
-                "standby": each.label.endswith(STANDBY_SUFFIX),
-                "version": versions.get(name_in_label(each.label)),
+                "address": each.name,
+                "listeners": list(each.listeners),
+                "standby": each.is_standby,
+                "version": versions.get(each.name),
             }
-            for each in status.gateways or ()
-            if each.label
+            for each in status.kafka_gateways
         ],
         "kinesis_gateways": list(map(report_json, status.kinesis)),
         "pulsar_gateways": list(map(report_json, status.pulsar)),
+        "services": list(map(service_json, status.services or ())),
     }
 
 
@@ -35,9 +36,9 @@ def gateway_lines(status: ClusterStatus) -> list[str]:
     """Return the lines of `corfu status` about the gateways."""
     level = gateway_level(status.cells or ())
     listeners = (
-        f"gateway {name_in_label(each.label)} has the listeners: {', '.join(titles)}"
-        for each in status.gateways or ()
-        if (titles := listeners_in_label(each.label))
+        f"gateway {each.name} has the listeners: {', '.join(each.listeners)}"
+        for each in status.kafka_gateways
+        if each.listeners
     )
     return [
         *([] if level is None else [f"gateway level: {level}"]),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -35,10 +36,16 @@ async def read_mirrors(
         text = f"the mirrors could not be read: {error}"
         mirrors, found = (), [Problem(ProblemCode.STATUS_INCOMPLETE, CLUSTER, text)]
     else:
-        errors = {
-            f"mirror {e.name}": escape_name(e.erasure_problem) for e in mirrors if e.erasure_problem
-        }
-        found = [
-            Problem(ProblemCode.MIRROR_FAILING, n, f"{n}: {text}") for n, text in errors.items()
-        ]
+        found = list(_problems(status, mirrors))
     return replace(status, findings=(*status.findings, *found)), mirrors
+
+
+def _problems(status: ClusterStatus, mirrors: Sequence[MirrorStatus]) -> Iterator[Problem]:
+    """Report the mirrors that lag, unless their heartbeats explain that, or have erased records."""
+    explained = {each.subject for each in status.problems}
+    for each in mirrors:
+        subject, text = f"mirror {each.name}", each.erasure_problem
+        if not text and subject not in explained and each.is_late:
+            text = each.progress
+        if text:
+            yield Problem(ProblemCode.MIRROR_FAILING, subject, f"{subject}: {escape_name(text)}")

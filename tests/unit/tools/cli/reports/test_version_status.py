@@ -9,7 +9,16 @@ from corfu.cluster.kafka_gateways import VERSIONS_CELL
 from corfu.gateway.kafka.state.versions import encode_versions
 from corfu.health.status import ServerSample
 from corfu.health.versions import version_problems
-from corfu.messages import Cell, KinesisGatewayStatus, MemberStatus, PulsarGatewayStatus
+from corfu.messages import (
+    Cell,
+    KinesisGatewayStatus,
+    MemberStatus,
+    PulsarGatewayStatus,
+    ServiceKind,
+    ServiceReport,
+    ServiceState,
+    ServiceStatus,
+)
 from corfu.version import is_too_old
 from tests.health import texts
 from tests.unit.tools.cli.reports.archive_reports import archive_snapshot
@@ -34,14 +43,19 @@ def test_old_server_of_each_role_is_a_problem_with_a_remedy():
     archive = snapshot.archive
     old = snapshot.replicas[0].address, snapshot.best.units[1].address
     archiver = structs.replace(archive.archivers[0], version=RELEASE_0_5)
+    kinesis = KinesisGatewayStatus("http://kinesis", RELEASE_0_5, 0, None)
+    pulsar = PulsarGatewayStatus("pulsar://pulsar", RELEASE_0_5, 0, 0, 0, 0, None)
+    reports = (
+        ServiceReport(ServiceKind.KINESIS, "k", kinesis=kinesis),
+        ServiceReport(ServiceKind.PULSAR, "p", pulsar=pulsar),
+    )
     snapshot = replace(
         snapshot,
         servers=tuple(ServerSample("", each, {f"version_{RELEASE_0_5}": 1}) for each in old),
         archive=replace(archive, archivers=(archiver,)),
         gateways=(MemberStatus(1, "kafka:9092", None, 0, ()),),
         cells=(Cell(VERSIONS_CELL, 1, encode_versions({"kafka:9092": RELEASE_0_5}, ())),),
-        kinesis=(KinesisGatewayStatus("http://kinesis", RELEASE_0_5, 0, None),),
-        pulsar=(PulsarGatewayStatus("pulsar://pulsar", RELEASE_0_5, 0, 0, 0, 0, None),),
+        services=tuple(ServiceStatus(each, ServiceState.RUNNING) for each in reports),
     )
     problems = texts(version_problems(snapshot))
     assert [each.partition(" (version 0.1.")[0] for each in problems] == [

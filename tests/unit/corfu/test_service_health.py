@@ -1,0 +1,71 @@
+"""The ages of a service's tasks, and which unreachable addresses degrade a cluster."""
+
+import asyncio
+import socket
+
+import pytest
+
+from corfu.client.tasks import TaskTracker
+from corfu.health.services import service_problems
+from corfu.messages import ServiceKind, ServiceReport, ServiceState, ServiceStatus, UnfinishedTask
+from corfu.runtime.tcp_probe import probe_tcp
+from corfu.types import Address
+
+
+def test_age_of_a_task_restarts_at_its_progress_unless_it_keeps_failing():
+    now = 1
+    tasks = TaskTracker(lambda: now)
+    tasks.progressed("copy")
+    now = 20
+    tasks.progressed("copy")
+    tasks.observe("replay", 7)
+    tasks.failed("copy", "no space")
+    now = 200
+    tasks.progressed("copy")
+    assert tasks.oldest == UnfinishedTask("copy", 180, "no space")
+    tasks.succeeded("copy")
+    tasks.observe("replay", 7)
+    assert tasks.oldest == UnfinishedTask("replay", 180)
+    tasks.observe("replay", 8)
+    assert tasks.oldest == UnfinishedTask("replay", 0)
+    tasks.observe("replay", None)
+    assert tasks.oldest is None
+
+
+def test_failure_of_a_task_that_no_longer_runs_expires():
+    now = 1
+    tasks = TaskTracker(lambda: now)
+    assert (tasks.failed("cut", "x"), tasks.current) == (1, "")
+    assert (tasks.failed("cut", "y"), tasks.current) == (2, "cut: y")
+    now = 100
+    assert (tasks.oldest, tasks.current) == (None, "")
+
+
+@pytest.mark.parametrize(
+    ("errors", "codes"),
+    [
+        ({}, []),
+        ({"a1": "no reply"}, ["service_unreachable"]),
+        ({"a1": "no reply", "b1": "no reply"}, ["service_unreachable"] * 2),
+        ({"a2": "no reply"}, ["service_unreachable"]),
+        ({"a2": "no reply", "b2": "no reply"}, ["status_incomplete"] * 2),
+        ({"a1": None}, ["status_incomplete"]),
+    ],
+)
+def test_listener_for_another_network_is_only_a_note(errors, codes):
+    reports = [
+        ServiceReport(ServiceKind.KAFKA, host, addresses=(Address(host, 1), Address(host, 2)))
+        for host in "ab"
+    ]
+    contacts = {a: errors.get(f"{a.host}{a.port}", "") for e in reports for a in e.addresses}
+    services = [ServiceStatus(each, ServiceState.RUNNING) for each in reports]
+    assert [each.code.label for each in service_problems(services, contacts)] == codes
+
+
+def test_probe_distinguishes_a_listening_port_from_a_bound_one():
+    with socket.socket() as own:
+        own.bind(("127.0.0.1", 0))
+        address = Address(*own.getsockname())
+        assert asyncio.run(probe_tcp(address)) == "Connection refused"
+        own.listen()
+        assert asyncio.run(probe_tcp(address)) == ""
