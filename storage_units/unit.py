@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from corfu.cluster.capacity import (
     FILE_BYTES_COUNTER,
+    FULL_COUNTER,
     JOURNAL_ROOM_COUNTER,
     JOURNAL_USED_COUNTER,
     KEPT_SPACE_COUNTER,
@@ -289,6 +290,9 @@ class StorageUnit:
             FILE_BYTES_COUNTER: file_bytes,
             JOURNAL_USED_COUNTER: (files - 1) * file_bytes + self.journal.tail.end,
             JOURNAL_ROOM_COUNTER: room,
+            FULL_COUNTER: int(
+                self.free_bytes < file_bytes and not self._store.has_room(0, reserve=False)
+            ),
             **self.stream_index.counts(),
             "offset_index_memory_bytes": self._store.index.resident_bytes(),
             "offset_index_page_reads": self._store.pages.reads,

@@ -56,7 +56,8 @@ async def _path_problems(
     since_ms = 1000 * (client.driver.now() - began)
     heard = {u.unit for u in fresh.units if u.heard_ms is not None and u.heard_ms < since_ms}
     for unit, replier in zip(units, repliers, strict=True):
-        code = ProblemCode.SERVER_UNREACHABLE
+        is_open = any(unit.unit in chain for chain in fresh.layout.open_segment.chains)
+        code = ProblemCode.UNIT_UNREACHABLE if is_open else ProblemCode.SERVER_UNREACHABLE
         if replier == unit.unit:
             continue
         if replier is not None:
@@ -65,6 +66,7 @@ async def _path_problems(
         elif unit.unit in heard:
             text, remedy = "answers the replicas, but not this machine", PATH_REMEDY
         elif status.leader is None:
+            code = ProblemCode.SERVER_UNREACHABLE
             text, remedy = "is unreachable from this machine", f"if it runs, {PATH_REMEDY}"
         else:
             code, text, remedy = (

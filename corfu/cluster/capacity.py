@@ -18,6 +18,9 @@ JOURNAL_ROOM_COUNTER = "journal_room_bytes"
 The spare that a unit keeps on a full disk does not count.
 """
 
+FULL_COUNTER = "is_full"
+"""Counter of a unit: 1 if it refuses even the smallest entries, because its disk is full."""
+
 JOURNAL_USED_COUNTER = "journal_used_bytes"
 """Counter of a unit: its finished journal files, and the written part of the current one."""
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from corfu.cluster.capacity import (
+    FULL_COUNTER,
     GROWTH_COUNTER,
     JOURNAL_ROOM_COUNTER,
     KEPT_SPACE_COUNTER,
@@ -72,7 +73,10 @@ def capacity_of(status: ClusterStatus) -> Capacity | None:
 def space_problems(status: ClusterStatus) -> Iterator[Problem]:
     """Report a full cluster, and the units and chains that lack space."""
     best, spaces = status.best, {}
-    if status.leader_findings.full_chain or status.leader_counts.get(ROOM_COUNTER) == 0:
+    full = {e.unit for e in best.units if status.counts.get(e.address, {}).get(FULL_COUNTER)}
+    # A full chain leaves the open segment, unless the others are full too.
+    has_room = any(map(full.isdisjoint, best.layout.open_segment.chains))
+    if status.leader_findings.full_chain or (full and not has_room):
         text = "appends are refused, because the disks are full"
         yield Problem(ProblemCode.CLUSTER_FULL, CLUSTER, text, _FULL_REMEDY)
     for id_, size in status.leader_findings.rebuild_bytes_missing:

@@ -14,7 +14,7 @@ class Severity(enum.IntEnum):
     DEGRADED = 1
     """A server or a copy is missing, or some work makes no progress."""
     OUTAGE = 2
-    """Appends fail. The health endpoints report only these problems."""
+    """Appends fail. The gateways' health endpoints report only these problems."""
 
     @property
     def label(self) -> str:
@@ -37,6 +37,7 @@ class ProblemCode(enum.Enum):
     NO_LEADER = _OUTAGE, "No replica grants tokens."
     NO_MAJORITY = _OUTAGE, "Most replicas do not vote."
     LEADER_UNREACHABLE = _OUTAGE, "The leader runs, but does not answer this machine."
+    UNIT_UNREACHABLE = _OUTAGE, "A unit that takes appends runs, but does not answer this machine."
     NO_WRITABLE_CHAIN = _OUTAGE, "No chain takes appends."
     ALL_CHAINS_DOWN = _OUTAGE, "No unit of a chain answers, and no other chain takes the appends."
     CLUSTER_FULL = _OUTAGE, "Appends are refused, because the disks are full."

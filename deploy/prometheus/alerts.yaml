@@ -33,11 +33,18 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The cluster has no leader, so appends are unavailable (see corfu status)
+      # The omitted codes have the rules above. docs/reference/problems.md lists all codes.
+      - alert: CorfuOutage
+        expr: corfu_problem{severity="outage", code!~"no_leader|no_majority|no_writable_chain|all_chains_down"}
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Appends fail ({{ $labels.code }} of {{ $labels.subject }}, see corfu status)
       - alert: CorfuDegraded
-        expr: corfu_problems > 0
+        expr: sum without (severity) (corfu_problem{severity="degraded"})
         for: 5m
         annotations:
-          summary: The log is degraded (problem count {{ $value }}, see corfu status)
+          summary: The log is degraded ({{ $labels.code }} of {{ $labels.subject }}, see corfu status)
       - alert: CorfuCopiesMisplaced
         expr: corfu_misplaced_chains > 0
         for: 15m

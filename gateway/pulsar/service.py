@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from corfu.client.directory.holds import hold_for_subscriptions
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError, LogStateError, MissedTombstoneError
+from corfu.gateway.core.health import HealthCheck
 from corfu.gateway.core.pulsar_holds import hold_stored_subscriptions
 from corfu.gateway.core.pulsar_rows import TopicRow, state_table
 from corfu.gateway.core.reachability import ReachabilityMonitor
@@ -93,6 +94,7 @@ class PulsarService:
         self.schemas = SchemaRegistry(log, wall_ms, catalog.source.on_lost, catalog.schema_strategy)
         self.ownership = TopicOwnership(log, member, urls, self._release)
         self.batches = BatchCache(log)
+        self.health = HealthCheck(log)
         self.turns = TurnBudget()
         self.counts: Counter[str] = Counter()
         self._producer_numbers = count()

@@ -16,6 +16,7 @@ from corfu.cluster.rights import Operation
 from corfu.gateway.core.http_exchange import HttpError
 from corfu.gateway.core.pulsar_rows import NamespaceRow, Strategy
 from corfu.gateway.pulsar.protocol.names import DEFAULT_NAMESPACE, checked_namespace, stream_prefix
+from corfu.health.problems import ProblemCode
 
 from .calls import CLUSTER, AdminCall, AdminResponse, conflict, not_found, precondition_failed
 
@@ -61,8 +62,21 @@ def _refuse_grants(call: AdminCall, name: str) -> None:
 
 
 async def check_health(call: AdminCall) -> AdminResponse:
-    """Succeed if the gateway can read the log's tail."""
+    """Succeed if messages can be sent and read."""
+    return await _fail_during_outages(call, ignored=())
+
+
+async def check_ready(call: AdminCall) -> AdminResponse:
+    """Like `check_health`, but succeed in a full cluster, whose consumers still need a gateway."""
+    return await _fail_during_outages(call, ignored=(ProblemCode.CLUSTER_FULL,))
+
+
+async def _fail_during_outages(call: AdminCall, ignored: Iterable[ProblemCode]) -> AdminResponse:
     await call.service.catalog.catch_up()
+    if codes := (await call.service.health.outages()).difference(ignored):
+        # The caller has no token, so it learns no addresses.
+        labels = ", ".join(sorted(each.label for each in codes))
+        raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, f"{labels}: see corfu status")
     return AdminResponse(b"ok", {"content-type": "text/plain"})
 
 

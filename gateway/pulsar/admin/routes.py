@@ -51,7 +51,7 @@ _GET_CONFIG, _SET_CONFIG = Operation.DESCRIBE_CONFIGS, Operation.ALTER_CONFIGS
 
 ROUTES = {
     "GET admin/v2/brokers/health": Route(namespaces.check_health, Access.ANYONE),
-    "GET admin/v2/brokers/ready": Route(namespaces.check_health, Access.ANYONE),
+    "GET admin/v2/brokers/ready": Route(namespaces.check_ready, Access.ANYONE),
     "GET admin/v2/clusters": Route(namespaces.list_clusters, Access.ANY_KEY),
     "GET admin/v2/tenants": Route(namespaces.list_tenants, Access.ANY_KEY),
     f"GET {_TENANT}": Route(namespaces.get_tenant, Access.ANY_KEY),

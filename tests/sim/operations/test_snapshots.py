@@ -7,7 +7,7 @@ import pytest
 from rich.console import Console
 
 from corfu.admin.admin_client import AdminClient
-from corfu.messages import GetDirectory, GetFeatures, GetServer, Inspect
+from corfu.messages import GetCells, GetDirectory, GetFeatures, GetFindings, GetServer, Inspect
 from corfu.ports import UnansweredError
 from corfu.tools.cli.cluster import status, top
 from corfu.tools.cli.reports.polling import read_status
@@ -52,11 +52,15 @@ class Poller:
 
     async def problems(self):
         """Return the problems of `corfu status`, checking that all other views have them too."""
-        found = status.as_json(*await status.report_of(self.client, self.cluster, 2))["problems"]
+        printed = status.as_json(*await status.report_of(self.client, self.cluster, 2))
+        found = printed["problems"]
         for _ in range(2):
             await self.poll()
             assert snapshot_json([self.snapshot])["problems"] == found
             assert f"corfu_problems {len(found)}" in exposition(self.snapshot).splitlines()
+            for each in (e for e in printed["findings"] if e["severity"] != "note"):
+                labels = ",".join(f'{key}="{each[key]}"' for key in ("code", "severity", "subject"))
+                assert f"corfu_problem{{{labels}}} " in exposition(self.snapshot)
             console = Console(width=1000)
             with console.capture() as captured:
                 console.print(top.screen([self.snapshot], top.View({"problems"})))
@@ -169,3 +173,35 @@ async def test_servers_whose_counters_have_no_version_are_too_old(world):
         f"replica {world.follower.name[-1]} (version unknown)",
         "unit 1 (version unknown)",
     ]
+
+
+@scenario_test(gateways=1, network=RELIABLE_NETWORK)
+async def test_leader_that_does_not_return_a_part_of_the_status_is_a_problem(scenario):
+    await asyncio.sleep(4)
+    poller = Poller(scenario, ignored=dict.fromkeys(scenario.sequencers, (GetCells,)))
+    await poller.poll()
+    assert [each.code.label for each in poller.snapshot.problems] == ["status_incomplete"]
+
+
+@cluster_test(**CHAIN)
+async def test_findings_of_a_leader_of_release_0_6_are_read_from_its_counters(world):
+    await asyncio.sleep(4)
+    core, follower = world.leader.process.core, world.follower.name[-1]
+    counters = {
+        name: value
+        for name, value in core.counts(world.leader.clock).items()
+        if name != "has_findings"
+    }
+    core.counts = lambda _: counters
+    poller = Poller(world, ignored={world.leader.address: (GetFindings,)})
+    assert await poller.problems() == []
+    counters |= {"vacancy_9": 1, "released_unit_7": 1, f"replica_lag_ms_{follower}": 9000}
+    counters |= {"slow_commit_us_1": 90_000, "broken_link_unit_1_unit_2": 1}
+    await poller.poll()
+    assert {(each.code.label, each.subject) for each in poller.snapshot.problems} == {
+        ("replica_vacant", "replica 9"),
+        ("unit_not_ready", "unit 7"),
+        ("replica_lagging", f"replica {follower}"),
+        ("disk_degraded", "unit 1"),
+        ("link_broken", "cluster"),
+    }

@@ -1,11 +1,15 @@
 """During a temporary failure, Pulsar's requests succeed, or get ServiceNotReady or status 503."""
 
 import asyncio
+import contextlib
 import json
 from http import HTTPStatus
+from unittest.mock import AsyncMock
 
 import pytest
 
+from corfu.errors import AppendError
+from corfu.gateway.core import health
 from corfu.gateway.core.tasks import run_until_first
 from corfu.gateway.pulsar.admin import routes
 from corfu.gateway.pulsar.admin.app import AdminApp
@@ -206,3 +210,50 @@ async def test_change_that_races_with_a_policy_change_is_not_called_invalid(scen
     await site.populate("a")
     lose_next_policy_change(site.service.log)
     assert [await site.status_of(route, "a") for _ in range(2)] == [503, 204]
+
+
+async def probes(site):
+    """Return the statuses of `health` and `ready`."""
+    return [await site.status_of(f"GET admin/v2/brokers/{e}", "") for e in ("health", "ready")]
+
+
+@outage_test()
+async def test_health_fails_while_the_cluster_is_full(scenario):
+    site, log = await Site.open(scenario), await scenario.log()
+    disks = [host.disk for host in scenario.units]
+    for disk in disks:
+        disk.capacity_bytes = disk.total_bytes() - disk.free_bytes() + (3 << 20)
+    await asyncio.sleep(5)
+    assert await probes(site) == [200, 200]
+    with contextlib.suppress(AppendError):
+        while True:
+            await log.append(bytes(50_000), timeout=3)
+    await asyncio.sleep(5)
+    assert await probes(site) == [503, 200]
+    for disk in disks:
+        disk.capacity_bytes *= 10
+    await asyncio.sleep(10)
+    assert await probes(site) == [200, 200]
+
+
+@outage_test(replicas=3)
+async def test_health_fails_without_a_path_to_the_units_but_not_without_one_replica(scenario):
+    site = await Site.open(scenario)
+    next(host for host in scenario.replicas if not host.process.core.leads).kill()
+    await asyncio.sleep(5)
+    assert await probes(site) == [200, 200]
+    units = [host.address for host in scenario.units]
+    scenario.network.block([site.service.log.endpoint.address], units)
+    await asyncio.sleep(12)
+    assert await probes(site) == [503, 503]
+    scenario.network.heal()
+    await asyncio.sleep(12)
+    assert await probes(site) == [200, 200]
+
+
+@outage_test()
+async def test_concurrent_health_requests_share_one_status(scenario, monkeypatch):
+    site, collect = await Site.open(scenario), AsyncMock(wraps=health.collect_status)
+    monkeypatch.setattr(health, "collect_status", collect)
+    assert await asyncio.gather(*(probes(site) for _ in range(10))) == [[200, 200]] * 10
+    assert collect.await_count == 1

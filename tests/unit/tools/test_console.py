@@ -179,6 +179,10 @@ def archive_series(archivers, copies, wanted=3):
     }
 
 
+def problem_series(code, severity):
+    return {f'corfu_problem{{code="{code}",severity="{severity}",subject="cluster"}}': "1x20"}
+
+
 def client_series(held, longest):
     return {"corfu_client_held_seconds": held, "corfu_client_longest_hold_seconds": longest}
 
@@ -210,6 +214,9 @@ def kafka_series(lag, offsets):
         ),
         ({"corfu_reachable": "1x10 0x10"}, 'alertname="CorfuUnreachable",severity="critical"'),
         ({"corfu_live_chains": "1x10 0x10"}, 'alertname="CorfuNoLiveChain",severity="critical"'),
+        (problem_series("cluster_full", "outage"), 'alertname="CorfuOutage",severity="critical"'),
+        (problem_series("unit_down", "degraded"), 'alertname="CorfuDegraded"'),
+        (problem_series("clock_skew", "note"), None),
         ({'up{job="corfu"}': "1x10 0x10"}, 'alertname="CorfuConsoleDown",severity="critical"'),
         (kafka_series("0+10x20", "0+10x20"), 'alertname="CorfuKafkaGroupBehind"'),
         (kafka_series("50x20", "50x20"), 'alertname="CorfuKafkaGroupBehind"'),
