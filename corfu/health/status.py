@@ -188,7 +188,7 @@ class ClusterStatus:
     @property
     def best_address(self) -> Address | None:
         """The address of the replica that sent `best`, unless it has left the layout."""
-        return next((each.address for each in self.replicas if each.answer is self.best), None)
+        return next((each.address for each in self.replicas if each.id == self.best.replica), None)
 
     @property
     def leader_address(self) -> Address | None:

@@ -31,7 +31,8 @@ from corfu.tools.cli.reports.group_listing import NATIVE
 
 from .access import AccessMiddleware
 from .actions import ActionRequest, ActionRunner
-from .metrics import CONTENT_TYPE, exposition, outage_exposition
+from .metric_writer import CONTENT_TYPE
+from .metrics import exposition, outage_exposition
 from .monitor import ClusterMonitor
 from .records import record_value, records_json
 from .tables import TableBrowser

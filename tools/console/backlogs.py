@@ -6,7 +6,7 @@ import asyncio
 import heapq
 import math
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from operator import attrgetter
 
 from corfu.admin.group_client import GroupClient
@@ -26,8 +26,6 @@ from corfu.queues.table import QueueTable
 from corfu.runtime.event_loop import background_task, wait_until_done
 from corfu.text.position_json import position_fields
 from corfu.tools.cli.common.failure import CommandError
-
-from .metric_types import Metric
 
 _FRESH_S = 1.9
 _WAIT_S = 2.0
@@ -155,39 +153,3 @@ async def _jobs_as_json(log: LogClient, queue: QueueReport) -> dict[str, object]
             for due, at in heapq.nsmallest(_JOBS_MAX, failed)
         ],
     }
-
-
-_QUEUE_GAUGES = {
-    "waiting_jobs": ("stats.waiting", "Jobs that are due, and that no live worker has claimed."),
-    "running_jobs": ("stats.running", "Jobs that a live worker has claimed."),
-    "delayed_jobs": ("stats.delayed", "Jobs that are not yet due."),
-    "dead_jobs": ("stats.dead", "Dead letters that have not been replayed or deleted."),
-    "oldest_due_seconds": ("stats.oldest_due_s", "Time since the oldest waiting job became due."),
-    "workers": ("stats.workers", "Live workers of a queue."),
-    "parked_jobs": ("parked", "Unfinished jobs that have a row in the queue's table."),
-    "retried_jobs": ("retried", "Unfinished jobs that have used at least one try."),
-    "dropped_jobs": ("dropped", "Parked jobs whose records were deleted, since the queue began."),
-}
-"""The attribute of `QueueReport` and the help text of each gauge."""
-
-
-def backlog_gauges(queues: Sequence[QueueReport], lags: Mapping[str, RecordLag]) -> list[Metric]:
-    """Return the counts of each queue's jobs, and each group's lag in records."""
-    gauges: list[Metric] = [
-        (f"corfu_queue_{name}", text, [({"queue": q.name}, attrgetter(field)(q)) for q in queues])
-        for name, (field, text) in _QUEUE_GAUGES.items()
-    ]
-    groups = [({"group": name}, lag) for name, lag in lags.items()]
-    return [
-        *gauges,
-        (
-            "corfu_group_lag_records",
-            "Records of a group's streams that it has not committed.",
-            [(name, lag.records) for name, lag in groups if lag.records or not lag.problem],
-        ),
-        (
-            "corfu_group_count_complete",
-            "Whether the last count of a group's records, or of its queue's jobs, was complete.",
-            [(name, not lag.problem) for name, lag in groups],
-        ),
-    ]

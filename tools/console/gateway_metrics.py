@@ -1,13 +1,26 @@
-"""The metrics of the Kinesis and Pulsar gateways, and of the logins at any gateway. No I/O."""
+"""The metrics of the Kafka, Kinesis and Pulsar gateways. No I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from itertools import islice
+from operator import attrgetter
+from typing import TYPE_CHECKING
 
-from corfu.messages import KinesisGatewayStatus, PulsarGatewayStatus, ReplicaFindings
+from corfu.health.status import ClusterStatus
+from corfu.messages import GatewayKeyCounters, KinesisGatewayStatus, PulsarGatewayStatus
 
-from .metric_types import Metric
+from .metric_writer import Labels, MetricWriter
 
+if TYPE_CHECKING:
+    from corfu.gateway.core.usage import KeyUsage
+    from corfu.gateway.kafka.broker.monitor import GatewaySnapshot
+
+PARTITION_SERIES_MAX = 10_000
+"""Most series of a per-partition metric. Above it, only the per-topic sums are exported."""
+
+_KINESIS_GAUGES = {"subscriptions": "Open SubscribeToShard requests of a Kinesis gateway."}
 _KINESIS_COUNTERS = {
     "requests": "Requests that a Kinesis gateway has received.",
     "refused": "Requests answered with status 400, including the denied and throttled ones.",
@@ -40,107 +53,98 @@ _PULSAR_GAUGES = {
     "consumers": "Consumers and readers of a Pulsar gateway, counting one per partition.",
 }
 
-_Reports = Sequence[KinesisGatewayStatus | PulsarGatewayStatus]
 
-
-def kinesis_gauges(gateways: Sequence[KinesisGatewayStatus]) -> list[Metric]:
-    """Return the number of live gateways, and the subscriptions of each."""
-    return [
-        (
-            "corfu_kinesis_gateways",
-            "Kinesis gateways that have reported to the leader in the last 10 seconds.",
-            [({}, len(gateways))],
-        ),
-        (
-            "corfu_kinesis_subscriptions",
-            "Open SubscribeToShard requests of a Kinesis gateway.",
-            [({"gateway": each.url}, each.subscriptions) for each in gateways],
-        ),
-    ]
-
-
-def kinesis_counters(gateways: Sequence[KinesisGatewayStatus]) -> list[Metric]:
-    """Return the totals of each gateway since its start."""
-    return _totals("Kinesis", _KINESIS_COUNTERS, gateways)
-
-
-def pulsar_gauges(gateways: Sequence[PulsarGatewayStatus]) -> list[Metric]:
-    """Return the number of live gateways, and the topics and clients of each."""
-    live = "Pulsar gateways that have reported to the leader in the last 10 seconds."
-    gauges: list[Metric] = [("corfu_pulsar_gateways", live, [({}, len(gateways))])]
-    return gauges + [
-        (f"corfu_pulsar_{name}", text, [({"gateway": e.url}, getattr(e, name)) for e in gateways])
-        for name, text in _PULSAR_GAUGES.items()
-    ]
-
-
-def pulsar_counters(gateways: Sequence[PulsarGatewayStatus]) -> list[Metric]:
-    """Return the totals of each gateway since its start."""
-    return _totals("Pulsar", _PULSAR_COUNTERS, gateways)
-
-
-def login_counter(findings: ReplicaFindings) -> Metric:
-    """Return the number of logins by gateway, method and result."""
-    return (
-        "corfu_gateway_logins_total",
-        "Logins by OAuth token or client certificate at a gateway.",
-        [
-            (
-                {"gateway": name, "method": method, "result": result},
-                getattr(e, f"{method}_{result}"),
-            )
-            for name, e in findings.logins
-            for method in ("token", "certificate")
-            for result in ("accepted", "refused")
-        ],
+def add_gateway_metrics(out: MetricWriter, status: ClusterStatus, own_expiry_s: int | None) -> None:
+    """Add what gateways report to the leader, and the expiry of the console's certificate."""
+    _add_reports(out, "kinesis", status.kinesis, _KINESIS_GAUGES, _KINESIS_COUNTERS)
+    _add_reports(out, "pulsar", status.pulsar, _PULSAR_GAUGES, _PULSAR_COUNTERS)
+    findings = status.leader_findings
+    expiries = (
+        ({"listener": n}, at) for n, at in (*findings.certificates, ("console", own_expiry_s))
     )
-
-
-def jwks_gauge(findings: ReplicaFindings) -> Metric:
-    """Return for each gateway whether it fails to load the issuer's keys."""
-    return (
-        "corfu_gateway_jwks_failing",
-        "Whether a gateway's latest attempt to load the OAuth issuer's keys failed.",
-        [({"gateway": name}, each.jwks_failing) for name, each in findings.logins],
+    text = (
+        "Unix time at which the certificate of a gateway's listener, or of this console, expires."
     )
+    out.family("certificate_expiry_timestamp_seconds", text, expiries)
+    logins = (
+        ({"gateway": name, "method": method, "result": result}, getattr(each, f"{method}_{result}"))
+        for name, each in findings.logins
+        for method in ("token", "certificate")
+        for result in ("accepted", "refused")
+    )
+    out.family("gateway_logins_total", "Logins by OAuth token or client certificate.", logins)
+    failing = (({"gateway": name}, each.jwks_failing) for name, each in findings.logins)
+    out.family("gateway_jwks_failing", "Whether loading the OAuth issuer's keys fails.", failing)
 
 
-def _totals(protocol: str, counters: dict[str, str], gateways: _Reports) -> list[Metric]:
-    totals: list[Metric] = [
-        (
-            f"corfu_{protocol.lower()}_{name}_total",
-            help_text,
-            [({"gateway": each.url}, getattr(each.counters, name)) for each in gateways],
-        )
-        for name, help_text in counters.items()
-    ]
-    return totals + _key_counters(protocol, gateways)
+def _add_reports(
+    out: MetricWriter,
+    protocol: str,
+    gateways: Sequence[KinesisGatewayStatus | PulsarGatewayStatus],
+    gauges: dict[str, str],
+    counters: dict[str, str],
+) -> None:
+    out.add(f"{protocol}_gateways", "Gateways that have reported in the last 10 s.", len(gateways))
+    add = out.over(gateways, lambda e: {"gateway": e.url})
+    for name, text in gauges.items():
+        add(f"{protocol}_{name}", text, attrgetter(name))
+    for name, text in counters.items():
+        add(f"{protocol}_{name}_total", text, attrgetter(f"counters.{name}"))
+    keys = [({"gateway": e.url, "key": key.label}, key) for e in gateways for key in e.keys]
+    _add_keys(out, protocol, keys)
 
 
-def _key_counters(protocol: str, gateways: _Reports) -> list[Metric]:
-    keys = [
-        ({"gateway": each.url, "key": key.label}, key) for each in gateways for key in each.keys
-    ]
-    produced = [(labels | {"direction": "produce"}, key) for labels, key in keys]
-    fetched = [(labels | {"direction": "fetch"}, key) for labels, key in keys]
-    return [
-        (
-            f"corfu_{protocol.lower()}_key_bytes_total",
-            f"Bytes that a tenant, or a key with a quota, has moved through a {protocol} gateway.",
-            [
-                *((labels, key.produced_bytes) for labels, key in produced),
-                *((labels, key.fetched_bytes) for labels, key in fetched),
-            ],
-        ),
-        (
-            f"corfu_{protocol.lower()}_key_throttled_seconds_total",
-            f"Time for which a key has exceeded its quota at a {protocol} gateway.",
-            [(labels, key.produce_throttled_ms / 1000) for labels, key in produced]
-            + [(labels, key.fetch_throttled_ms / 1000) for labels, key in fetched],
-        ),
-        (
-            f"corfu_{protocol.lower()}_key_denials_total",
-            f"Operations that a {protocol} gateway has denied to a key.",
-            [(labels, key.denials) for labels, key in keys],
-        ),
-    ]
+def _add_keys(
+    out: MetricWriter, protocol: str, keys: Sequence[tuple[Labels, GatewayKeyCounters | KeyUsage]]
+) -> None:
+    """Add the totals of each tenant, and of each key with a quota."""
+    sizes, delays = [], []
+    for labels, key in keys:
+        produce, fetch = ({**labels, "direction": each} for each in ("produce", "fetch"))
+        sizes += [(produce, key.produced_bytes), (fetch, key.fetched_bytes)]
+        delays += [(produce, key.produce_throttled_ms / 1e3), (fetch, key.fetch_throttled_ms / 1e3)]
+    out.family(f"{protocol}_key_bytes_total", "Bytes that a key has produced or fetched.", sizes)
+    out.family(f"{protocol}_key_throttled_seconds_total", "Time above a key's quota.", delays)
+    denials = ((labels, key.denials) for labels, key in keys)
+    out.family(f"{protocol}_key_denials_total", "Operations that were denied to a key.", denials)
+
+
+def add_kafka_metrics(out: MetricWriter, kafka: GatewaySnapshot) -> None:
+    """Add the Kafka gateways, their topics and their consumer groups."""
+    live, is_known = [each for each in kafka.gateways if each.up], not kafka.problem
+    out.add("kafka_known", "Whether the other Kafka metrics could be read.", is_known)
+    out.add("kafka_gateways", "Number of live gateways.", len(live) if is_known else None)
+    leaderless = kafka.leaderless if is_known else None
+    out.add("kafka_leaderless_partitions", "Partitions that no live gateway leads.", leaderless)
+    led = (({"gateway": each.id, "address": each.address}, each.partitions) for each in live)
+    out.family("kafka_gateway_partitions", "Partitions that a live gateway leads.", led)
+    add = out.over(kafka.topics, lambda e: {"topic": e.name})
+    add("kafka_topic_partitions", "Partitions of a topic.", lambda e: len(e.ends))
+    add("kafka_topic_offsets", "The sum of a topic's end offsets.", lambda e: sum(e.ends))
+    ends = (
+        ({"topic": e.name, "partition": n}, end)
+        for e in kafka.topics
+        for n, end in enumerate(e.ends)
+    )
+    out.family("kafka_partition_end_offset", "A partition's next offset.", _limited(ends))
+    add_group = out.over(kafka.groups, lambda e: {"group": e.name})
+    add_group("kafka_group_members", "Members of a consumer group.", lambda e: len(e.members))
+    text = "Whether a consumer group is rebalancing."
+    add_group("kafka_group_rebalancing", text, lambda e: e.state not in ("Stable", "Empty"))
+    lags = [(each.name, *at, lag) for each in kafka.groups for at, lag in each.lag.items()]
+    sums: Counter[tuple[str, str]] = Counter()
+    for group, topic, _, lag in lags:
+        sums[group, topic] += lag
+    text = "End minus committed offset, summed over the partitions where a group has a commit."
+    out.over(sums, lambda e: {"group": e[0], "topic": e[1]})(
+        "kafka_group_lag_offsets", text, sums.get
+    )
+    samples = (({"group": g, "topic": t, "partition": number}, lag) for g, t, number, lag in lags)
+    text = "End minus committed offset of a group in one partition."
+    out.family("kafka_partition_lag_offsets", text, _limited(samples))
+    _add_keys(out, "kafka", [({"key": label}, each) for label, each in sorted(kafka.usage.items())])
+
+
+def _limited(samples: Iterable[tuple[Labels, float]]) -> list[tuple[Labels, float]]:
+    first = list(islice(samples, PARTITION_SERIES_MAX + 1))
+    return first if len(first) <= PARTITION_SERIES_MAX else []

@@ -1,4 +1,4 @@
-"""Cluster metrics in the Prometheus text format. No I/O.
+"""The metrics of a cluster, and of its consumers. No I/O.
 
 No label contains an offset, a key or a client id, because every combination of label values becomes
 a permanent time series.
@@ -9,85 +9,77 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from math import isinf
+from operator import attrgetter, methodcaller
 from typing import TYPE_CHECKING
 
 from corfu.admin.group_starts import PassedStart
 from corfu.admin.queue_client import QueueReport
 from corfu.backlog.statistics import RecordLag
 from corfu.cluster.limits import usage_in
+from corfu.cluster.version_skew import package_version
+from corfu.health.capacity import capacity_of
 from corfu.health.load import overloads
 from corfu.health.problems import ProblemCode
 from corfu.health.status import COMMIT_US, ClusterStatus
-from corfu.health.summary import down_chains, is_detached, is_retired, is_up
+from corfu.health.summary import down_chains, is_detached, is_retired, is_up, read_only_chains
 from corfu.link.path_mtu import REDUCED_PATHS_COUNTER
-from corfu.messages import GroupSummary, KeysAre, RebuildStatus
-from corfu.text.escaping import escape_label
-from corfu.tools.cli.reports.polling import DROPPED
+from corfu.messages import GroupSummary, KeysAre, SlowClient
+from corfu.tools.cli.reports.snapshot_json import DROPPED
 from corfu.tools.cli.reports.status_archive import ArchiveSizes
 from corfu.tools.cli.reports.unit_status import chain_units
 from corfu.tools.mirror.status import MirrorStatus
 
-from .archive_metrics import archive_gauges
-from .backlogs import backlog_gauges
-from .capacity_metrics import capacity_gauges
-from .client_metrics import slow_client_gauges
-from .gateway_metrics import (
-    jwks_gauge,
-    kinesis_counters,
-    kinesis_gauges,
-    login_counter,
-    pulsar_counters,
-    pulsar_gauges,
-)
-from .kafka_metrics import kafka_counters, kafka_gauges
-from .metric_types import Metric, Sample, single
-from .mirror_metrics import mirror_gauges
+from .archive_metrics import add_archive_metrics
+from .gateway_metrics import add_gateway_metrics, add_kafka_metrics
+from .metric_writer import MetricWriter
 
 if TYPE_CHECKING:
     from corfu.gateway.kafka.broker.monitor import GatewaySnapshot
 
-CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-
-
-_COUNTERS = {
-    "datagrams_in": ("corfu_datagrams_received_total", "Datagrams received."),
-    "datagrams_out": ("corfu_datagrams_sent_total", "Datagrams sent."),
-    "bytes_in": ("corfu_received_bytes_total", "Bytes received."),
-    "bytes_out": ("corfu_sent_bytes_total", "Bytes sent."),
-    "retransmits": ("corfu_datagrams_retransmitted_total", "Requests and fragments retransmitted."),
-    "expired": ("corfu_requests_expired_total", "Requests that timed out without a reply."),
-    "commits": ("corfu_commits_total", "Group commits of the journal."),
-    "reads_delayed": ("corfu_reads_delayed_total", "Reads that had to wait in a unit's queue."),
-    "reads_dropped": (
-        "corfu_reads_dropped_total",
-        "Reads dropped because the queue was full, or their client no longer waited.",
-    ),
-    "offset_index_page_reads": (
-        "corfu_offset_index_page_reads_total",
-        "Pages of a unit's offset index that were read from disk.",
-    ),
-    "tokens_issued": ("corfu_tokens_issued_total", "Offsets granted to clients."),
-}
-"""Metric name and help text of each server counter."""
-
-_GAUGES = {
-    COMMIT_US: ("corfu_commit_seconds", "Recent mean duration of a journal commit."),
+_SERVER_METRICS = {
+    "datagrams_in": ("datagrams_received_total", "Datagrams received."),
+    "datagrams_out": ("datagrams_sent_total", "Datagrams sent."),
+    "bytes_in": ("received_bytes_total", "Bytes received."),
+    "bytes_out": ("sent_bytes_total", "Bytes sent."),
+    "retransmits": ("datagrams_retransmitted_total", "Requests and fragments retransmitted."),
+    "expired": ("requests_expired_total", "Requests that timed out without a reply."),
+    "commits": ("commits_total", "Group commits of the journal."),
+    "reads_delayed": ("reads_delayed_total", "Reads that had to wait in a unit's queue."),
+    "reads_dropped": ("reads_dropped_total", "Reads dropped from a full queue, or as outdated."),
+    "offset_index_page_reads": ("offset_index_page_reads_total", "Index pages read from disk."),
+    "tokens_issued": ("tokens_issued_total", "Offsets granted to clients."),
+    COMMIT_US: ("commit_seconds", "Recent mean duration of a journal commit."),
     "loop_delay_us": (
-        "corfu_event_loop_delay_seconds",
-        "Longest delay of a server's event loop in the last 5 to 10 seconds.",
+        "event_loop_delay_seconds",
+        "Longest event-loop delay in the last 5 to 10 s.",
     ),
-    "reads_queued": ("corfu_reads_queued", "Reads that wait for their turn at a server."),
-    "read_wait_us": ("corfu_read_wait_seconds", "Time for which the next queued read has waited."),
-    REDUCED_PATHS_COUNTER: ("corfu_reduced_paths", "Peers whose path drops large datagrams."),
-    "index_bytes": ("corfu_index_bytes", "Size of a unit's index by stream and key on disk."),
-    "index_memory_bytes": ("corfu_index_memory_bytes", "Memory of a unit's index."),
-    "offset_index_memory_bytes": ("corfu_offset_index_memory_bytes", "Memory of an offset index."),
-    "unindexed_offsets": ("corfu_unindexed_offsets", "Closed offsets that filtered reads scan."),
+    "reads_queued": ("reads_queued", "Reads that wait for their turn at a server."),
+    "read_wait_us": ("read_wait_seconds", "Time for which the next queued read has waited."),
+    REDUCED_PATHS_COUNTER: ("reduced_paths", "Peers whose path drops large datagrams."),
+    "index_bytes": ("index_bytes", "Size of a unit's index by stream and key on disk."),
+    "index_memory_bytes": ("index_memory_bytes", "Memory of a unit's index by stream and key."),
+    "offset_index_memory_bytes": ("offset_index_memory_bytes", "Memory of a unit's offset index."),
+    "unindexed_offsets": ("unindexed_offsets", "Closed offsets that filtered reads must scan."),
 }
+"""The metric name and help text of each server counter. Microseconds become seconds."""
 
-_VERSION = "version_"
+_QUEUE_GAUGES = {
+    "waiting_jobs": ("stats.waiting", "Jobs that are due, and that no live worker has claimed."),
+    "running_jobs": ("stats.running", "Jobs that a live worker has claimed."),
+    "delayed_jobs": ("stats.delayed", "Jobs that are not yet due."),
+    "dead_jobs": ("stats.dead", "Dead letters that have not been replayed or deleted."),
+    "oldest_due_seconds": ("stats.oldest_due_s", "Time since the oldest waiting job became due."),
+    "workers": ("stats.workers", "Live workers of a queue."),
+    "parked_jobs": ("parked", "Unfinished jobs that have a row in the queue's table."),
+    "retried_jobs": ("retried", "Unfinished jobs that have used at least one try."),
+    "dropped_jobs": ("dropped", "Parked jobs whose records were deleted, since the queue began."),
+}
+"""The attribute of `QueueReport` and the help text of each gauge."""
+
+
 _COMMIT_WITHIN_US, _COMMIT_TOTAL_US = "commit_within_us_", "commit_total_us"
+
+_REACHABLE = "reachable", "Whether any replica responds. If not, all other metrics are absent."
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +93,7 @@ class Listing:
 
 
 def exposition(
-    snapshot: ClusterStatus,
+    status: ClusterStatus,
     listing: Listing | None = None,
     keys: KeysAre | None = None,
     kafka: GatewaySnapshot | None = None,
@@ -112,341 +104,185 @@ def exposition(
     lags: Mapping[str, RecordLag] | None = None,
 ) -> str:
     """Return all metrics in the text format. `listing` is None if no leader provided it."""
-    gauges = [
-        *_cluster_gauges(snapshot),
-        *_problem_gauges(snapshot),
-        *_replica_gauges(snapshot),
-        *_storage_gauges(snapshot),
-        _live_chains(snapshot),
-        *capacity_gauges(snapshot),
-        *_load_gauges(snapshot),
-        *slow_client_gauges(snapshot.slow_clients),
-        *_group_gauges(listing, snapshot.best.trim_mark),
-        *_key_gauges(keys),
-        *_limit_gauges(snapshot),
-        *([] if kafka is None else kafka_gauges(kafka)),
-        *archive_gauges(snapshot.archive, sizes, snapshot.backup),
-        *mirror_gauges(list(mirrors)),
-        *backlog_gauges(list(queues), lags or {}),
-        *kinesis_gauges(snapshot.kinesis),
-        *pulsar_gauges(snapshot.pulsar),
-        _certificate_expiry(snapshot, own_expiry_s),
-        jwks_gauge(snapshot.leader_findings),
-    ]
-    lines = _reachable(is_reachable=True) + [
-        line for each in gauges for line in _family(*each, kind="gauge")
-    ]
-    for counter, family in _COUNTERS.items():
-        lines += _family(*_server_metric(snapshot, counter, *family), kind="counter")
-    drops = [
-        ({"server": each.name, "reason": key.removeprefix(DROPPED)}, float(value))
-        for each in snapshot.servers
-        for key, value in (each.counts or {}).items()
-        if key.startswith(DROPPED)
-    ]
-    help_text = "Received datagrams that were dropped, by reason."
-    lines += _family("corfu_datagrams_dropped_total", help_text, drops, kind="counter")
-    totals = [] if kafka is None else kafka_counters(kafka)
-    totals.append(login_counter(snapshot.leader_findings))
-    for each in totals + kinesis_counters(snapshot.kinesis) + pulsar_counters(snapshot.pulsar):
-        lines += _family(*each, kind="counter")
-    lines += _commit_times(snapshot)
-    return "\n".join(lines) + "\n"
+    out = MetricWriter()
+    out.add(*_REACHABLE, True)
+    for add in (_add_problems, _add_log, _add_replicas, _add_units, _add_servers, _add_clients):
+        add(out, status)
+    _add_groups(out, listing, status.best.trim_mark)
+    add_backlog_metrics(out, queues, lags or {})
+    out.add(
+        "keys_required",
+        "Whether programs without a key are refused.",
+        keys.required if keys else None,
+    )
+    out.add(
+        "keyless_hosts",
+        "Hosts that have sent requests without a key.",
+        len(keys.keyless) if keys else None,
+    )
+    add_archive_metrics(out, status, sizes, list(mirrors))
+    add_gateway_metrics(out, status, own_expiry_s)
+    if kafka is not None:
+        add_kafka_metrics(out, kafka)
+    return str(out)
 
 
 def outage_exposition() -> str:
     """Return the metrics of a cluster in which no replica responds."""
-    return "\n".join(_reachable(is_reachable=False)) + "\n"
+    out = MetricWriter()
+    out.add(*_REACHABLE, False)
+    return str(out)
 
 
-def _reachable(*, is_reachable: bool) -> list[str]:
-    help_text = "Whether any replica responds. If not, all other metrics are absent."
-    return _family("corfu_reachable", help_text, [({}, is_reachable)], kind="gauge")
-
-
-def _server_metric(snapshot: ClusterStatus, counter: str, name: str, help_text: str) -> Metric:
-    """Return a counter of each server that has it. Microseconds become seconds."""
-    values = {
-        e.name: e.seconds(counter) if counter.endswith("_us") else e.count(counter)
-        for e in snapshot.servers
-    }
-    return (
-        name,
-        help_text,
-        [({"server": n}, value) for n, value in values.items() if value is not None],
-    )
-
-
-def _limit_gauges(snapshot: ClusterStatus) -> list[Metric]:
-    usage = usage_in(snapshot.leader_counts).items()
-    used: list[Sample] = [({"limit": limit.label}, each.used) for limit, each in usage]
-    maxima: list[Sample] = [({"limit": limit.label}, each.maximum) for limit, each in usage]
-    return [
-        ("corfu_limit_used", "The count that a hard limit of the cluster applies to.", used),
-        ("corfu_limit_max", "The count at which the cluster refuses more.", maxima),
-    ]
-
-
-def _certificate_expiry(snapshot: ClusterStatus, own_expiry_s: int | None) -> Metric:
-    found = dict(snapshot.leader_findings.certificates)
-    if own_expiry_s is not None:
-        found["console"] = own_expiry_s
-    return (
-        "corfu_certificate_expiry_timestamp_seconds",
-        "Unix time at which the certificate of a gateway's listener, or of this console, expires.",
-        [({"listener": listener}, at) for listener, at in found.items()],
-    )
-
-
-def _commit_times(snapshot: ClusterStatus) -> list[str]:
-    name = "corfu_fsync_duration_seconds"
-    lines = _family(name, "Duration of journal commits: write and sync.", [], kind="histogram")
-    for each in snapshot.servers:
-        counts = each.counts or {}
-        if _COMMIT_TOTAL_US not in counts:
-            continue
-        server = {"server": each.name}
-        for key, value in counts.items():
-            if key.startswith(_COMMIT_WITHIN_US):
-                bound = float(key.removeprefix(_COMMIT_WITHIN_US)) / 1e6
-                le = "+Inf" if isinf(bound) else f"{bound:g}"
-                lines.append(_line(f"{name}_bucket", {**server, "le": le}, value))
-        lines.append(_line(f"{name}_sum", server, counts[_COMMIT_TOTAL_US] / 1e6))
-        lines.append(_line(f"{name}_count", server, counts[f"{_COMMIT_WITHIN_US}inf"]))
-    return lines
-
-
-def _cluster_gauges(snapshot: ClusterStatus) -> list[Metric]:
-    best = snapshot.best
-    tail = best.tail if snapshot.tail is None else snapshot.tail.tail
-    p99_s = None if snapshot.tail is None else snapshot.tail.write_p99_us / 1e6
-    return [
-        (
-            "corfu_build_info",
-            "Version of a server, and whether it uses the Rust fast path.",
-            [
-                (
-                    {
-                        "server": each.name,
-                        "version": key.removeprefix(_VERSION),
-                        "compiled": "true" if each.counts.get("compiled") else "false",
-                    },
-                    1,
-                )
-                for each in snapshot.servers
-                if each.counts is not None
-                for key in each.counts
-                if key.startswith(_VERSION)
-            ],
-        ),
-        single("corfu_epoch", "Epoch of the active layout.", best.layout.epoch),
-        single("corfu_trim_offset", "Trim mark: all lower offsets are deleted.", best.trim_mark),
-        single("corfu_down_chains", "Unclosed chains without a live unit.", len(down_chains(best))),
-        single(
-            "corfu_closed_offset",
-            "Offset below which every offset is final on its whole chain.",
-            best.closed_until,
-        ),
-        single("corfu_log_tail_offset", "First offset not yet granted.", tail),
-        single(
-            "corfu_holes",
-            "Offsets incomplete for at least 2 s, among the first 4,096 that are not closed.",
-            sum(snapshot.holes.values()),
-        ),
-        single(
-            "corfu_write_p50_seconds",
-            "Median write latency reported by clients.",
-            snapshot.write_p50_s,
-        ),
-        single(
-            "corfu_write_p99_seconds",
-            "99th percentile of the write latency reported by clients.",
-            p99_s,
-        ),
-    ]
-
-
-def _problem_gauges(status: ClusterStatus) -> list[Metric]:
+def _add_problems(out: MetricWriter, status: ClusterStatus) -> None:
     found = Counter((each.code, each.subject) for each in status.findings)
-    samples: list[Sample] = [
-        ({"code": code.label, "severity": code.severity.label, "subject": subject}, count)
-        for (code, subject), count in found.items()
-    ]
+    add = out.over(
+        found, lambda e: {"code": e[0].label, "severity": e[0].severity.label, "subject": e[1]}
+    )
+    add("problem", "Findings of `corfu status` with this code and subject.", found.get)
+    out.add("problems", "Findings that make the cluster degraded.", len(status.problems))
     misplaced, held = status.texts(ProblemCode.CHAIN_MISPLACED), status.texts(ProblemCode.TRIM_HELD)
-    return [
-        ("corfu_problem", "Findings of `corfu status` with this code and subject.", samples),
-        single("corfu_problems", "Findings that make the cluster degraded.", len(status.problems)),
-        single("corfu_misplaced_chains", "Chains that could be spread better.", len(misplaced)),
-        single("corfu_trim_held", "Whether a trim or retention is held back.", bool(held)),
-    ]
+    out.add("misplaced_chains", "Chains whose copies could be spread better.", len(misplaced))
+    out.add("trim_held", "Whether a trim or retention is held back.", bool(held))
+    faults = status.leader_findings.network
+    out.add("broken_links", "Pairs of servers that cannot reach each other.", len(faults.broken))
+    add_lossy = out.over(faults.lossy, lambda e: {"server": e.server})
+    add_lossy("packet_loss_ratio", "Lost pings of a lossy server.", lambda e: e.loss_percent / 100)
+    add_limit = out.over(usage_in(status.leader_counts).items(), lambda e: {"limit": e[0].label})
+    add_limit("limit_used", "The count that a hard limit applies to.", lambda e: e[1].used)
+    add_limit("limit_max", "The count at which the cluster refuses more.", lambda e: e[1].maximum)
 
 
-def _replica_gauges(snapshot: ClusterStatus) -> list[Metric]:
-    replicas = [({"replica": str(each.id)}, each) for each in snapshot.replicas]
-    leader = None if snapshot.leader is None else snapshot.leader.replica
-    return [
-        (
-            "corfu_replica_up",
-            "Whether a replica responds.",
-            [(name, each.answer is not None) for name, each in replicas],
-        ),
-        (
-            "corfu_paxos_leader",
-            "Whether a replica is the leader.",
-            [(name, each.id == leader) for name, each in replicas],
-        ),
-        (
-            "corfu_paxos_ballot",
-            "Round of the newest ballot known to a replica. It increases with each election.",
-            [
-                (name, each.answer.ballot.round)
-                for name, each in replicas
-                if each.answer is not None
-            ],
-        ),
-    ]
-
-
-def _storage_gauges(snapshot: ClusterStatus) -> list[Metric]:
-    best = snapshot.best
-    units = [({"unit": str(each.unit)}, each) for each in best.units]
-    return [
-        (
-            "corfu_unit_up",
-            "Whether a unit responds. Units that are allowed to be off are omitted.",
-            [(name, is_up(each)) for name, each in units if not is_retired(best, each)],
-        ),
-        (
-            "corfu_unit_maintenance",
-            "Whether a unit has left its chains for maintenance.",
-            [(name, is_detached(best, each)) for name, each in units],
-        ),
-        (
-            "corfu_unit_free_bytes",
-            "Free disk space of a unit.",
-            [(name, each.free_bytes) for name, each in units if each.sync is not None],
-        ),
-        (
-            "corfu_unit_tail_offset",
-            "Highest offset stored by a unit, plus one.",
-            [(name, each.local_tail) for name, each in units if each.sync is not None],
-        ),
-        (
-            "corfu_chain_replica_lag_entries",
-            "Entries by which a unit lags behind the rest of its chain.",
-            [
-                ({"chain": str(number), "unit": str(each.status.unit)}, each.behind)
-                for number in range(len(best.layout.open_segment.chains))
-                for each in chain_units(best, number)
-            ],
-        ),
-        (
-            "corfu_rebuild_ratio",
-            "Fraction of a unit's rebuild that is complete.",
-            [
-                ({"unit": str(unit)}, _rebuild_ratio([e for e in best.rebuilds if e.unit == unit]))
-                for unit in sorted({each.unit for each in best.rebuilds})
-            ],
-        ),
-    ]
-
-
-def _live_chains(snapshot: ClusterStatus) -> Metric:
-    best = snapshot.best
+def _add_log(out: MetricWriter, status: ClusterStatus) -> None:
+    best, tail, capacity = status.best, status.tail, capacity_of(status)
+    out.add("epoch", "Epoch of the active layout.", best.layout.epoch)
+    out.add("trim_offset", "Trim mark: all lower offsets are deleted.", best.trim_mark)
+    out.add("closed_offset", "All lower offsets are final on their chains.", best.closed_until)
+    out.add("log_tail_offset", "First offset not yet granted.", (tail or best).tail)
+    holes = sum(status.holes.values())
+    out.add("holes", "Offsets incomplete for 2 s, among the first 4,096 unclosed ones.", holes)
+    p99_s = None if tail is None else tail.write_p99_us / 1e6
+    out.add("write_p50_seconds", "Median write latency reported by clients.", status.write_p50_s)
+    out.add("write_p99_seconds", "99th percentile of the write latency reported by clients.", p99_s)
     up = {each.unit for each in best.units if is_up(each)}
     live = sum(not up.isdisjoint(chain) for chain in best.layout.open_segment.chains)
-    return "corfu_live_chains", "Chains for new entries in which a unit responds.", [({}, live)]
+    out.add("live_chains", "Chains for new entries in which a unit responds.", live)
+    out.add("down_chains", "Unclosed chains without a live unit.", len(down_chains(best)))
+    out.add("read_only_chains", "Chains that are full or retired.", len(read_only_chains(best)))
+    room, left_s = (capacity.room_bytes, capacity.full_in_s) if capacity else (None, None)
+    out.add("room_bytes", "Bytes that the chains can still take, counting one copy.", room)
+    out.add("time_until_full_seconds", "Time until all chains are full, if the log grows.", left_s)
 
 
-def _load_gauges(snapshot: ClusterStatus) -> list[Metric]:
-    overloaded = overloads(snapshot)
-    return [
-        *(_server_metric(snapshot, counter, *family) for counter, family in _GAUGES.items()),
-        (
-            "corfu_overloaded",
-            "Whether `corfu status` reports a server as overloaded.",
-            [({"server": each.name}, each.address in overloaded) for each in snapshot.servers],
-        ),
-        single(
-            "corfu_broken_links",
-            "Pairs of running servers that cannot reach each other.",
-            len(snapshot.leader_findings.network.broken),
-        ),
-        (
-            "corfu_packet_loss_ratio",
-            "Fraction of lost pings, for each server that loses far more than the others.",
-            [
-                ({"server": str(each.server)}, each.loss_percent / 100)
-                for each in snapshot.leader_findings.network.lossy
-            ],
-        ),
-    ]
+def _add_replicas(out: MetricWriter, status: ClusterStatus) -> None:
+    add = out.over(status.replicas, lambda e: {"replica": e.id})
+    add("replica_up", "Whether a replica responds.", lambda e: e.answer is not None)
+    add("paxos_leader", "Whether a replica leads.", lambda e: e.address == status.leader_address)
+    text = "Round of the newest ballot known to a replica. It increases with each election."
+    add("paxos_ballot", text, lambda e: e.answer.ballot.round if e.answer else None)
 
 
-def _group_gauges(listing: Listing | None, trim_mark: int) -> list[Metric]:
-    groups = [] if listing is None else [({"group": each.name}, each) for each in listing.groups]
-    streams = None if listing is None else len(listing.streams)
-    passed = {} if listing is None else listing.passed
-    return [
-        single("corfu_streams", "Number of streams.", streams),
-        (
-            "corfu_group_stream_info",
-            "Streams that a group reads.",
-            [({**name, "stream": stream}, 1) for name, each in groups for stream in each.streams],
-        ),
-        ("corfu_group_members", "Members of a group.", [(n, each.members) for n, each in groups]),
-        ("corfu_group_runs", "Slot ranges of a group.", [(n, each.ranges) for n, each in groups]),
-        (
-            "corfu_group_lag_offsets",
-            "Offsets between a group's lowest cursor and the tail of the whole log.",
-            [(name, each.lag_offsets) for name, each in groups],
-        ),
-        (
-            "corfu_group_lag_seconds",
-            "Time since the tail passed a group's lowest cursor.",
-            [(name, each.lag_ms / 1000) for name, each in groups],
-        ),
-        (
-            "corfu_group_in_hand_seconds",
-            "Time for which a group's oldest unfinished record has been in progress.",
-            [(name, each.in_progress_ms / 1000) for name, each in groups],
-        ),
-        (
-            "corfu_group_trimmed",
-            "Whether a group's lowest cursor is below the trim mark, or a stream's start.",
-            [
-                (name, each.cursor.offset < trim_mark or each.name in passed)
-                for name, each in groups
-            ],
-        ),
-    ]
+def _add_units(out: MetricWriter, status: ClusterStatus) -> None:
+    best = status.best
+    add = out.over(best.units, lambda e: {"unit": e.unit})
+    text = "Whether a unit responds. Units that are allowed to be off are omitted."
+    add("unit_up", text, lambda e: None if is_retired(best, e) else is_up(e))
+    add("unit_maintenance", "Whether a unit is in maintenance.", lambda e: is_detached(best, e))
+    add = out.over((e for e in best.units if e.sync is not None), lambda e: {"unit": e.unit})
+    add("unit_free_bytes", "Free disk space of a unit.", lambda e: e.free_bytes)
+    add("unit_tail_offset", "Highest offset stored by a unit, plus one.", lambda e: e.local_tail)
+    lags = (
+        ({"chain": number, "unit": each.status.unit}, each.behind)
+        for number in range(len(best.layout.open_segment.chains))
+        for each in chain_units(best, number)
+    )
+    out.family("chain_replica_lag_entries", "Entries by which a unit lags behind its chain.", lags)
+    out.family("rebuild_ratio", "Fraction of a unit's rebuild that is complete.", ())
+    for unit in sorted({each.unit for each in best.rebuilds}):
+        own = [each for each in best.rebuilds if each.unit == unit]
+        done, total = sum(e.reached - e.start for e in own), sum(e.end - e.start for e in own)
+        out.sample("rebuild_ratio", {"unit": unit}, done / max(1, total))
 
 
-def _key_gauges(keys: KeysAre | None) -> list[Metric]:
-    return [
-        single(
-            "corfu_keys_required",
-            "Whether programs without a key are refused.",
-            None if keys is None else keys.required,
-        ),
-        single(
-            "corfu_keyless_hosts",
-            "Hosts from which servers with keys have received requests without a key.",
-            None if keys is None else len(keys.keyless),
-        ),
-    ]
+def _add_servers(out: MetricWriter, status: ClusterStatus) -> None:
+    add, overloaded = out.over(status.servers, lambda e: {"server": e.name}), overloads(status)
+    add("overloaded", "Whether a server is overloaded.", lambda e: e.address in overloaded)
+    for counter, (name, text) in _SERVER_METRICS.items():
+        add(name, text, methodcaller("seconds" if counter.endswith("_us") else "count", counter))
+    servers = [({"server": each.name}, each.counts) for each in status.servers if each.counts]
+    builds = (
+        ({**server, "version": version, "compiled": str(bool(counts.get("compiled"))).lower()}, 1)
+        for server, counts in servers
+        if (version := package_version(counts))
+    )
+    out.family("build_info", "Version of a server, and whether it uses the fast path.", builds)
+    drops = (
+        ({**server, "reason": reason}, value)
+        for server, counts in servers
+        for reason, value in _with_prefix(counts, DROPPED).items()
+    )
+    out.family("datagrams_dropped_total", "Received datagrams that were dropped, by reason.", drops)
+    name = "fsync_duration_seconds"
+    out.family(name, "Duration of journal commits: write and sync.", (), "histogram")
+    for server, counts in servers:
+        if buckets := _with_prefix(counts, _COMMIT_WITHIN_US):
+            for bound_us, value in buckets.items():
+                bound = "+Inf" if bound_us == "inf" else f"{int(bound_us) / 1e6:g}"
+                out.sample(f"{name}_bucket", {**server, "le": bound}, value)
+            out.sample(f"{name}_sum", server, counts[_COMMIT_TOTAL_US] / 1e6)
+            out.sample(f"{name}_count", server, buckets["inf"])
 
 
-def _rebuild_ratio(rebuilds: list[RebuildStatus]) -> float:
-    done = sum(each.reached - each.start for each in rebuilds)
-    return done / max(1, sum(each.end - each.start for each in rebuilds))
+def _with_prefix(counts: Mapping[str, int], prefix: str) -> dict[str, int]:
+    return {name.removeprefix(prefix): n for name, n in counts.items() if name.startswith(prefix)}
 
 
-def _family(name: str, help_text: str, samples: Iterable[Sample], *, kind: str) -> list[str]:
-    lines = [f"# HELP {name} {help_text}", f"# TYPE {name} {kind}"]
-    return lines + [_line(name, labels, value) for labels, value in samples]
+def _add_clients(out: MetricWriter, status: ClusterStatus) -> None:
+    """Add the slow clients by host and program. Ports and pids would add series at each restart."""
+    groups: dict[tuple[str, str], list[SlowClient]] = {}
+    for each in status.slow_clients:
+        process = each.process
+        key = (each.address.host, "unknown") if process is None else (process.host, process.program)
+        groups.setdefault(key, []).append(each)
+    for name, text, combine, attribute, scale in (
+        ("held_seconds", "Time for which a program held unwritten offsets", sum, "held_ms", 1000),
+        ("longest_hold_seconds", "Longest hold of one unwritten offset", max, "longest_ms", 1000),
+        ("filled_offsets", "Offsets of a program that were filled with junk", sum, "filled", 1),
+        ("stall_seconds", "Longest stall of a program's event loop", max, "stall_ms", 1000),
+    ):
+        samples = (
+            ({"host": host, "program": program}, combine(map(attrgetter(attribute), group)) / scale)
+            for (host, program), group in groups.items()
+        )
+        out.family(f"client_{name}", f"{text}, in the last 5 minutes.", samples)
 
 
-def _line(name: str, labels: Mapping[str, str], value: float) -> str:
-    inside = ",".join(f'{key}="{escape_label(text)}"' for key, text in labels.items())
-    return f"{name}{{{inside}}} {value:.17g}" if inside else f"{name} {value:.17g}"
+def _add_groups(out: MetricWriter, listing: Listing | None, trim_mark: int) -> None:
+    out.add("streams", "Number of streams.", None if listing is None else len(listing.streams))
+    groups, passed = (listing.groups, listing.passed) if listing else ((), {})
+    streams = (({"group": e.name, "stream": name}, 1) for e in groups for name in e.streams)
+    out.family("group_stream_info", "Streams that a group reads.", streams)
+    add = out.over(groups, lambda e: {"group": e.name})
+    add("group_members", "Members of a group.", lambda e: e.members)
+    add("group_runs", "Slot ranges of a group.", lambda e: e.ranges)
+    text = "Offsets between a group's lowest cursor and the tail of the whole log."
+    add("group_lag_offsets", text, lambda e: e.lag_offsets)
+    text = "Time since the tail passed a group's lowest cursor."
+    add("group_lag_seconds", text, lambda e: e.lag_ms / 1000)
+    text = "Time for which a group's oldest unfinished record has been in progress."
+    add("group_in_hand_seconds", text, lambda e: e.in_progress_ms / 1000)
+    text = "Whether a group's lowest cursor is below the trim mark, or a stream's start."
+    add("group_trimmed", text, lambda e: e.cursor.offset < trim_mark or e.name in passed)
+
+
+def add_backlog_metrics(
+    out: MetricWriter, queues: Iterable[QueueReport], lags: Mapping[str, RecordLag]
+) -> None:
+    """Add the counts of each queue's jobs, and each group's lag in records."""
+    add_queue = out.over(queues, lambda e: {"queue": e.name})
+    for name, (attribute, text) in _QUEUE_GAUGES.items():
+        add_queue(f"queue_{name}", text, attrgetter(attribute))
+    known = (({"group": n}, e.records) for n, e in lags.items() if e.records or not e.problem)
+    out.family("group_lag_records", "Records that a group has not committed.", known)
+    complete = (({"group": name}, not lag.problem) for name, lag in lags.items())
+    out.family("group_count_complete", "Whether the last count of a backlog finished.", complete)

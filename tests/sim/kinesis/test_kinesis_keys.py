@@ -19,7 +19,7 @@ from corfu.messages import (
     StreamPolicy,
     TopicPolicy,
 )
-from corfu.tools.console.gateway_metrics import kinesis_counters
+from tests.health import gateway_metrics
 from tests.sim.kinesis.site import (
     HALF,
     Client,
@@ -166,8 +166,7 @@ async def test_metrics_have_the_bytes_throttling_and_denials_of_recently_active_
     assert len(gateway.keys) == REPORT_KEYS_MAX
     values = {
         (name.split("_")[3], labels.get("direction")): value
-        for name, _, samples in kinesis_counters([gateway])
-        for labels, value in samples
+        for name, labels, value in gateway_metrics(kinesis=[gateway])
         if labels.get("key") == "shop"
     }
     sizes = {("bytes", "produce"): 15_000, ("bytes", "fetch"): 15_000}

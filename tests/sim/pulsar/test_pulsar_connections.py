@@ -26,7 +26,7 @@ from corfu.gateway.pulsar.router import ROUTES, Resource
 from corfu.gateway.pulsar.service import PulsarService
 from corfu.gateway.pulsar.topics.ownership import GatewayUrls
 from corfu.keys import Role, parse_key
-from corfu.tools.console.gateway_metrics import pulsar_counters
+from tests.health import gateway_metrics
 from tests.pulsar_bodies import batch_body, body_of, mutated
 from tests.sim.kafka.turns import calls_per_turn
 from tests.sim.kinesis.site import kinesis_test
@@ -407,6 +407,6 @@ async def test_quotas_delay_sends_and_deliveries_and_appear_in_the_metrics(scena
 
     status = site.all.report().pulsar
     assert (status.topics, status.producers, status.consumers) == (1, 2, 1)
-    metrics = {name: samples for name, _, samples in pulsar_counters([status])}
-    assert metrics["corfu_pulsar_messages_in_total"] == [({"gateway": status.url}, 12)]
-    assert all(value > 3 for _, value in metrics["corfu_pulsar_key_throttled_seconds_total"])
+    metrics = gateway_metrics(pulsar=[status])
+    assert ("corfu_pulsar_messages_in_total", {"gateway": status.url}, 12) in metrics
+    assert min(value for name, _, value in metrics if "key_throttled" in name) > 3

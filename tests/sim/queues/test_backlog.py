@@ -10,6 +10,8 @@ from corfu.admin.record_lag import record_lags
 from corfu.backlog import blocks, counter
 from corfu.messages import SlotMapping
 from corfu.tools.console import backlogs
+from corfu.tools.console.metrics import add_backlog_metrics
+from tests.health import metrics_of
 from tests.sim.archive.cluster import archive_test
 from tests.sim.backlog import counts, create_queue, take
 from tests.sim.members import join, produce, shape
@@ -144,8 +146,8 @@ async def test_console_finishes_a_long_count_between_scrapes(scenario, monkeypat
         return observer
 
     def gauges():
-        found = backlogs.backlog_gauges(monitor.queues, monitor.lags)
-        return {name: value for name, _, samples in found for _, value in samples}
+        found = metrics_of(add_backlog_metrics, monitor.queues, monitor.lags)
+        return {name: value for name, _, value in found}
 
     monitor = backlogs.BacklogMonitor(opened, lambda: 0.0)
     with monkeypatch.context() as patch:

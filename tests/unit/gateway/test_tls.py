@@ -18,9 +18,9 @@ from corfu.messages import (
     ReportLogins,
 )
 from corfu.sequencer.handlers.gateway_reports import CertificateList, LoginCounterList
-from corfu.tools.console.gateway_metrics import jwks_gauge
 from corfu.types import Address
 from tests.certificates import CertificateAuthority, issue
+from tests.health import gateway_metrics
 
 
 def expiries(tls, polls):
@@ -86,13 +86,9 @@ def test_leader_lists_a_limited_number_of_recent_login_reports():
     for name in ("a\n", "x" * 301, *map(str, range(REPORTS_MAX + 1))):
         listed.on_report(ReportLogins(1, name, LoginCounters()), None, 0)
     listed.on_report(ReportLogins(1, "0", LoginCounters(jwks_failing=1)), None, 1)
-    names = {
-        labels["gateway"] for labels, _ in jwks_gauge(ReplicaFindings(logins=listed.recent(1)))[2]
-    }
-    assert names == set(map(str, range(REPORTS_MAX)))
-    assert jwks_gauge(ReplicaFindings(logins=listed.recent(REPORT_VALID_S)))[2] == [
-        ({"gateway": "0"}, 1)
-    ]
+    assert dict(listed.recent(1)).keys() == set(map(str, range(REPORTS_MAX)))
+    found = gateway_metrics(ReplicaFindings(logins=listed.recent(REPORT_VALID_S)))
+    assert [e[1:] for e in found if e[0] == "corfu_gateway_jwks_failing"] == [({"gateway": "0"}, 1)]
 
 
 def handshake(tls, certificate):

@@ -97,7 +97,7 @@ def test_metrics_include_versions_tokens_and_commit_times() -> None:
     lines = exposition(snapshot_at(1.0, 300, {**counts, **within})).splitlines()
     assert 'corfu_build_info{server="unit 1",version="0.1.0",compiled="true"} 1' in lines
     assert 'corfu_tokens_issued_total{server="unit 1"} 70' in lines
-    assert lines[-6:] == [
+    assert [each for each in lines if "corfu_fsync" in each][1:] == [
         "# TYPE corfu_fsync_duration_seconds histogram",
         'corfu_fsync_duration_seconds_bucket{server="unit 1",le="0.0001"} 2',
         'corfu_fsync_duration_seconds_bucket{server="unit 1",le="1"} 3',

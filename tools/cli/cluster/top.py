@@ -21,11 +21,10 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
-from corfu.cluster.goals import GoalStatus
 from corfu.errors import CorfuError
 from corfu.health.load import overloads
 from corfu.health.problems import ProblemCode
-from corfu.health.status import COMMIT_US, ClusterStatus
+from corfu.health.status import ClusterStatus
 from corfu.messages import StatusIs
 from corfu.text.display import duration_text
 from corfu.tools.cli.common.compression_options import dictionary_option
@@ -40,20 +39,9 @@ from corfu.tools.cli.common.tables import (
     plain_table,
     table_console,
 )
-from corfu.tools.cli.reports.goal_text import goal_progress
-from corfu.tools.cli.reports.polling import (
-    DROPPED,
-    KAFKA_TIMEOUT_S,
-    ClusterPoller,
-    GatewayPoller,
-    entries_rate,
-    rate,
-    response_latency,
-)
-from corfu.tools.cli.reports.slow_clients import (
-    slow_client_text,
-)
-from corfu.tools.cli.reports.snapshot_json import snapshot_json
+from corfu.tools.cli.reports.polling import KAFKA_TIMEOUT_S, ClusterPoller, GatewayPoller
+from corfu.tools.cli.reports.slow_clients import slow_client_text
+from corfu.tools.cli.reports.snapshot_json import State, entries_rate, snapshot_json
 from corfu.tools.cli.reports.status_archive import archive_summary, backup_text
 from corfu.tools.cli.reports.unit_status import rebuilds_of, state_of
 
@@ -119,39 +107,32 @@ def screen(
     snapshots: Sequence[ClusterStatus], view: View, kafka: GatewaySnapshot | None = None
 ) -> RenderableType:
     """Render the newest snapshot, with rates computed since the previous one."""
-    after = snapshots[-1]
-    before = snapshots[-2] if len(snapshots) > 1 else after
-    best = after.best
-    elapsed_s = max(after.at - before.at, 1e-3)
+    before, after, state = snapshots[-2:][0], snapshots[-1], snapshot_json(snapshots)
+    leader = "no leader" if after.leader is None else f"replica {after.leader.replica} leads"
+    health = ("degraded", "bold red") if after.problems else ("healthy", "bold green")
+    rebuilds = rebuilds_of(before.best, after.best, max(after.at - before.at, 1e-3))
     lines: list[RenderableType] = [
-        _title(after),
+        Text.assemble((f"epoch {state['epoch']}, {leader}: ", "bold"), health),
         Text(_appends(before, after)),
-        Text(_network(before, after, elapsed_s)),
+        Text(
+            f"network: {state['bytes_s'] / 1e6:,.1f} MB/s, {state['datagrams_s']:,.0f} "
+            f"datagrams/s, {state['again_s']:,.0f} retransmits/s, {state['dropped_s']:,.0f} drops/s"
+        ),
         *([] if after.archive is None else [Text(f"archive: {archive_summary(after.archive)}")]),
         *([] if after.backup is None else [Text(backup_text(after.backup))]),
         *([] if kafka is None else [_kafka_summary(kafka)]),
         *_problems(after, in_full="problems" in view.sections),
-        *(Text(rebuild_text(*each)) for each in rebuilds_of(before.best, best, elapsed_s)),
-        *(
-            Text(f"in progress: {each.goal}: {goal_progress(best, each.goal)}", style="yellow")
-            for each in best.goal_records
-            if each.status is GoalStatus.ACTIVE
-        ),
+        *(Text(rebuild_text(*each)) for each in rebuilds),
+        *(Text(f"in progress: {e['text']}: {e['progress']}", "yellow") for e in state["goals"]),
     ]
-    for name, table in (("chains", chain_table), ("units", _units)):
-        if name in view.sections:
-            lines += [Text(""), table(best)]
-    if "servers" in view.sections:
-        lines += [Text(""), _servers(snapshots, before, elapsed_s), Text(""), _load(after)]
-    if kafka is not None and "kafka" in view.sections:
-        lines += [each for t in _kafka_tables(kafka) if t.rows for each in (Text(""), t)]
-    return Group(*lines)
-
-
-def _title(snapshot: ClusterStatus) -> Text:
-    leader = "no leader" if snapshot.leader is None else f"replica {snapshot.leader.replica} leads"
-    state = ("degraded", "bold red") if snapshot.problems else ("healthy", "bold green")
-    return Text.assemble((f"epoch {snapshot.best.layout.epoch}, {leader}: ", "bold"), state)
+    tables = {
+        "chains": [chain_table(after.best)],
+        "units": [_units(after.best)],
+        "servers": _server_tables(state["servers"]),
+        "kafka": [] if kafka is None else [each for each in _kafka_tables(kafka) if each.rows],
+    }
+    shown = (table for name, each in tables.items() if name in view.sections for table in each)
+    return Group(*lines, *(each for table in shown for each in (Text(""), table)))
 
 
 def _appends(before: ClusterStatus, after: ClusterStatus) -> str:
@@ -164,20 +145,6 @@ def _appends(before: ClusterStatus, after: ClusterStatus) -> str:
         f"appends: {'unknown' if entries is None else f'{entries:,.0f}'} entries/s, "
         f"{p50}p99 {tail.write_p99_us / 1000:,.1f} ms; tail {tail.tail:,}, "
         f"{max(0, tail.tail - tail.closed_until):,} open"
-    )
-
-
-def _network(before: ClusterStatus, after: ClusterStatus, elapsed_s: float) -> str:
-    older = {each.address: each for each in before.servers}
-
-    def total(prefix: str) -> float:
-        rates = [rate(older.get(each.address), each, prefix, elapsed_s) for each in after.servers]
-        return sum(each for each in rates if each is not None)
-
-    return (
-        f"network: {total('bytes_out') / 1e6:,.1f} MB/s, {total('datagrams_out'):,.0f} "
-        f"datagrams/s, {total('retransmits'):,.0f} retransmits/s, "
-        f"{total(DROPPED):,.0f} drops/s"
     )
 
 
@@ -207,43 +174,39 @@ def _units(best: StatusIs) -> Table:
     return table
 
 
-def _servers(snapshots: Sequence[ClusterStatus], before: ClusterStatus, elapsed_s: float) -> Table:
-    older = {each.address: each for each in before.servers}
-    table = plain_table(
-        *("server", "median>", "p99>", "MB/s out>", "retransmits/s>", "drops/s>", "commits/s>"),
+def _server_tables(servers: list[State]) -> list[Table]:
+    rates = plain_table(
+        "server",
+        "median>",
+        "p99>",
+        "MB/s out>",
+        "retransmits/s>",
+        "drops/s>",
+        "commits/s>",
         "commit>",
     )
-    for each in snapshots[-1].servers:
-        rates = [
-            rate(older.get(each.address), each, prefix, elapsed_s)
-            for prefix in ("bytes_out", "retransmits", DROPPED, "commits")
-        ]
-        texts = ["" if value is None else f"{value:,.0f}" for value in rates[1:]]
-        out = "" if rates[0] is None else f"{rates[0] / 1e6:,.1f}"
-        times = response_latency(snapshots, each.address)
-        took = ["", ""]
-        if times is not None:
-            took = [f"{times.median_s * 1000:.1f} ms", f"{times.p99_s * 1000:.1f} ms"]
-        if each.counts is None:
-            took[0] = "no answer"
-        texts.append(f"{commit_s * 1000:.1f} ms" if (commit_s := each.seconds(COMMIT_US)) else "")
-        table.add_row(each.name, *took, out, *texts)
-    return table
-
-
-def _load(snapshot: ClusterStatus) -> Table:
-    table = plain_table("server", "event-loop delay>", "queued reads>", "read wait>", "load")
-    overloaded = overloads(snapshot)
-    for each in snapshot.servers:
-        delay, queued, wait = map(each.count, ("loop_delay_us", "reads_queued", "read_wait_us"))
-        table.add_row(
-            each.name,
-            "" if delay is None else f"{delay / 1000:,.0f} ms",
-            "" if queued is None else f"{queued:,}",
-            "" if wait is None else f"{wait / 1000:,.0f} ms",
-            "overloaded" if each.address in overloaded else "",
+    load = plain_table("server", "event-loop delay>", "queued reads>", "read wait>", "load")
+    for each in servers:
+        rates.add_row(
+            each["name"],
+            _cell("{:.1f} ms", each["median_ms"]) if each["answers"] else "no answer",
+            _cell("{:.1f} ms", each["p99_ms"]),
+            _cell("{:,.1f}", each["bytes_s"] and each["bytes_s"] / 1e6),
+            *(_cell("{:,.0f}", each[name]) for name in ("again_s", "dropped_s", "commits_s")),
+            _cell("{:.1f} ms", each["commit_ms"]),
         )
-    return table
+        load.add_row(
+            each["name"],
+            _cell("{:,.0f} ms", each["loop_delay_ms"]),
+            _cell("{:,}", each["reads_queued"]),
+            _cell("{:,.0f} ms", each["read_wait_ms"]),
+            "overloaded" if each["overloaded"] else "",
+        )
+    return [rates, load]
+
+
+def _cell(template: str, value: float | None) -> str:
+    return "" if value is None else template.format(value)
 
 
 def _kafka_summary(kafka: GatewaySnapshot) -> Text:

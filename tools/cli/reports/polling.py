@@ -1,4 +1,4 @@
-"""Periodic polling of a cluster's status, and the rates between two polls."""
+"""Periodic polling of a cluster's status."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections import deque
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import corfu
@@ -18,19 +17,16 @@ from corfu.client.log_client import LogClient
 from corfu.cluster.addresses import parse_addresses
 from corfu.errors import CorfuError
 from corfu.health.checks import checked
-from corfu.health.status import ClusterStatus, ServerSample
+from corfu.health.status import ClusterStatus
 from corfu.keys import AccessKey
 from corfu.messages import HoldKind
 from corfu.tools.cli.common.connections import connect_admin
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.common.options import STATUS_TIMEOUT_S
-from corfu.types import Address, ClusterId
+from corfu.types import ClusterId
 
 if TYPE_CHECKING:
     from corfu.gateway.kafka.broker.monitor import GatewayMonitor, GatewaySnapshot
-
-DROPPED = "dropped_"
-"""Prefix of the counters of dropped datagrams. The rest of each name is the reason."""
 
 
 _SNAPSHOTS_MAX = 120
@@ -171,49 +167,3 @@ class GatewayPoller:
             (_, log, gateway_monitor), self._open = self._open, None
             await gateway_monitor.close()
             await log.close()
-
-
-def rate(
-    before: ServerSample | None, after: ServerSample, prefix: str, elapsed_s: float
-) -> float | None:
-    """Return the increase per second of all counters whose names start with `prefix`."""
-    if before is None or before.counts is None or after.counts is None:
-        return None
-    delta = _sum(after.counts, prefix) - _sum(before.counts, prefix)
-    # A counter that decreased means that the server restarted.
-    return None if delta < 0 else delta / elapsed_s
-
-
-def _sum(counts: Mapping[str, int], prefix: str) -> int:
-    return sum(value for name, value in counts.items() if name.startswith(prefix))
-
-
-def entries_rate(before: ClusterStatus, after: ClusterStatus) -> float | None:
-    """Return the entries appended per second between two snapshots; None if unknown."""
-    if before.tail is None or after.tail is None or after.at <= before.at:
-        return None
-    if before.tail.epoch != after.tail.epoch:
-        # A new epoch starts after the old epoch's whole reserved window, so the tail jumps.
-        return None
-    return max(0, after.tail.tail - before.tail.tail) / (after.at - before.at)
-
-
-@dataclass(frozen=True, slots=True)
-class Latency:
-    """Response time of a server over several snapshots."""
-
-    median_s: float
-    p99_s: float
-
-
-def response_latency(snapshots: Iterable[ClusterStatus], server: Address) -> Latency | None:
-    """Return the response time of a server; None if it never responded."""
-    took = sorted(
-        each.answer_s
-        for one in snapshots
-        for each in one.servers
-        if each.address == server and each.counts is not None
-    )
-    if not took:
-        return None
-    return Latency(took[len(took) // 2], took[len(took) * 99 // 100])

@@ -1,8 +1,9 @@
-"""Cluster snapshots as JSON values, for `corfu top -o json` and the console page."""
+"""Cluster snapshots as JSON values, which `corfu top` and the console page show."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from bisect import insort
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from typing import Any
 
@@ -24,11 +25,24 @@ from corfu.tools.cli.reports.unit_status import (
     rebuilt_percent,
 )
 from corfu.tools.cli.reports.unit_status import state_of as unit_state
+from corfu.types import Address
 
 from .layout_history import segment_json
-from .polling import DROPPED, entries_rate, rate, response_latency
 
 State = dict[str, Any]
+
+DROPPED = "dropped_"
+"""Prefix of the counters of dropped datagrams. The rest of each name is the reason."""
+
+
+_RATES = {
+    "bytes_s": "bytes_out",
+    "datagrams_s": "datagrams_out",
+    "again_s": "retransmits",
+    "dropped_s": DROPPED,
+    "commits_s": "commits",
+}
+"""The prefix of the counters from which each rate is computed."""
 
 
 def snapshot_json(snapshots: Sequence[ClusterStatus]) -> State:
@@ -136,36 +150,58 @@ def _servers_json(
     snapshots: Sequence[ClusterStatus], before: ClusterStatus, elapsed_s: float
 ) -> State:
     """Return the rates and response times of each server, and the cluster's totals."""
-    after = snapshots[-1]
-    older = {each.address: each for each in before.servers}
-    counter_prefixes = {"bytes_s": "bytes_out", "again_s": "retransmits", "dropped_s": DROPPED}
-    servers: list[State] = []
-    overloaded = overloads(after)
-    for each in after.servers:
-        times = response_latency(snapshots, each.address)
-        rates = {
-            name: rate(older.get(each.address), each, prefix, elapsed_s)
-            for name, prefix in counter_prefixes.items()
+    after, overloaded = snapshots[-1], overloads(snapshots[-1])
+    took_ms: dict[Address, list[float]] = {each.address: [] for each in after.servers}
+    for sample in (e for status in snapshots for e in status.servers if e.counts is not None):
+        insort(took_ms.setdefault(sample.address, []), 1000 * sample.answer_s)
+    servers: list[State] = [
+        {
+            "name": each.name,
+            "address": str(each.address),
+            "answers": each.counts is not None,
+            "median_ms": _percentile(took_ms[each.address], 50),
+            "p99_ms": _percentile(took_ms[each.address], 99),
+            "commit_ms": _milliseconds(each.seconds(COMMIT_US) or None),
+            "loop_delay_ms": _milliseconds(each.seconds("loop_delay_us")),
+            "read_wait_ms": _milliseconds(each.seconds("read_wait_us")),
+            **{
+                name: each.count(name)
+                for name in ("reads_queued", "index_bytes", "unindexed_offsets")
+            },
+            "overloaded": each.address in overloaded,
+            **{
+                name: _rate(before.counts.get(each.address), each.counts, prefix, elapsed_s)
+                for name, prefix in _RATES.items()
+            },
         }
-        servers.append(
-            {
-                "name": each.name,
-                "address": str(each.address),
-                "answers": each.counts is not None,
-                "median_ms": None if times is None else times.median_s * 1000,
-                "p99_ms": None if times is None else times.p99_s * 1000,
-                "commits_s": rate(older.get(each.address), each, "commits", elapsed_s),
-                "commit_ms": _milliseconds(each.seconds(COMMIT_US) or None),
-                "loop_delay_ms": _milliseconds(each.seconds("loop_delay_us")),
-                "reads_queued": each.count("reads_queued"),
-                "index_bytes": each.count("index_bytes"),
-                "unindexed_offsets": each.count("unindexed_offsets"),
-                "overloaded": each.address in overloaded,
-                **rates,
-            }
-        )
-    totals = {name: sum(each[name] or 0 for each in servers) for name in counter_prefixes}
-    return {"servers": servers, **totals}
+        for each in after.servers
+    ]
+    return {"servers": servers, **{name: sum(e[name] or 0 for e in servers) for name in _RATES}}
+
+
+def _rate(
+    before: Mapping[str, int] | None, after: Mapping[str, int] | None, prefix: str, elapsed_s: float
+) -> float | None:
+    """Return the increase per second of all counters whose names start with `prefix`."""
+    if before is None or after is None:
+        return None
+    old, new = (sum(n for name, n in e.items() if name.startswith(prefix)) for e in (before, after))
+    # A counter that decreased means that the server restarted.
+    return None if new < old else (new - old) / elapsed_s
+
+
+def entries_rate(before: ClusterStatus, after: ClusterStatus) -> float | None:
+    """Return the entries appended per second between two snapshots; None if unknown."""
+    if before.tail is None or after.tail is None or after.at <= before.at:
+        return None
+    if before.tail.epoch != after.tail.epoch:
+        # A new epoch starts after the old epoch's whole reserved window, so the tail jumps.
+        return None
+    return max(0, after.tail.tail - before.tail.tail) / (after.at - before.at)
+
+
+def _percentile(ascending: list[float], percent: int) -> float | None:
+    return ascending[len(ascending) * percent // 100] if ascending else None
 
 
 def _milliseconds(seconds: float | None) -> float | None:

@@ -12,9 +12,9 @@ from rich.console import Console
 from corfu.health.checks import assess
 from corfu.health.problems import Problem, ProblemCode
 from corfu.tools.cli.cluster.top import View, Viewport, keys_of, screen
-from corfu.tools.cli.reports.polling import Latency, entries_rate, rate, response_latency
-from corfu.types import Address, Epoch
-from tests.unit.tools.cli.cluster.snapshots import HERE, server, shown, snapshot_at
+from corfu.tools.cli.reports.snapshot_json import entries_rate, snapshot_json
+from corfu.types import Epoch
+from tests.unit.tools.cli.cluster.snapshots import server, shown, snapshot_at
 from tests.unit.tools.statuses import ASKED, HEALTHY
 
 
@@ -32,8 +32,9 @@ def test_rates_are_counter_deltas_between_two_snapshots() -> None:
 def test_unresponsive_or_restarted_server_has_no_rate(
     counts: Mapping[str, int] | None,
 ) -> None:
-    assert rate(server({"commits": 7}), server(counts), "commits", 1.0) is None
-    assert rate(None, server({"commits": 7}), "commits", 1.0) is None
+    known, changed = snapshot_at(1, 5, {"commits": 7}), snapshot_at(2, 5, counts)
+    assert snapshot_json([known, changed])["servers"][0]["commits_s"] is None
+    assert snapshot_json([snapshot_at(0, 5, None), known])["servers"][0]["commits_s"] is None
 
 
 def test_median_write_latency_comes_from_the_leader() -> None:
@@ -63,10 +64,9 @@ def test_server_that_answers_has_a_median_and_a_p99() -> None:
         replace(snapshot_at(at, 5, {}), servers=(replace(server({}), answer_s=at / 1000),))
         for at in range(1, 101)
     ]
-    assert response_latency(snapshots, HERE) == Latency(0.051, 0.1)
-    assert response_latency(snapshots, Address("127.0.0.1", 1)) is None
-    silent = replace(snapshot_at(1, 5, {}), servers=(server(None),))
-    assert response_latency([silent], HERE) is None
+    (found,) = snapshot_json(snapshots)["servers"]
+    assert (found["median_ms"], found["p99_ms"]) == pytest.approx((51, 100))
+    assert snapshot_json([snapshot_at(1, 5, None)])["servers"][0]["median_ms"] is None
 
 
 def test_problems_are_a_line_each_and_the_keys_p_j_k_show_the_rest() -> None:
