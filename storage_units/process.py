@@ -588,11 +588,13 @@ class UnitProcess:
     async def _register(self) -> None:
         """Register until the unit has left the layout, then start a new incarnation."""
         core = self.core
-        await self._start_new_incarnation(
-            await self._new_registrar().until_left(
-                lambda: core.probed_at, lambda: core.store.unit_state.sealed
-            )
+        bound = await self._new_registrar().until_left(
+            lambda: core.probed_at, lambda: core.store.unit_state.sealed
         )
+        # While its disk hangs, the unit keeps running, so that the status can name the cause.
+        # An error shows again when the new incarnation is written.
+        await self._worker.test_write()
+        await self._start_new_incarnation(bound)
 
     async def _wait_until_dropped(self) -> None:
         """Wait until the old incarnation is in no layout, then start a new one."""

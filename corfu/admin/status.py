@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 
+from corfu.cluster.addresses import parse_address
+from corfu.errors import UsageError
 from corfu.health.archive_report import ArchiveReport
 from corfu.health.checks import checked
 from corfu.health.departures import Departure, departures
 from corfu.health.network import affected_units
 from corfu.health.problems import Problem, ProblemCode
-from corfu.health.status import ClusterStatus, Contacts, Probes
+from corfu.health.status import ClusterStatus, Contacts, Probes, ServerSample
 from corfu.health.summary import is_up
 from corfu.messages import (
     GATEWAYS_GROUP,
@@ -31,6 +34,7 @@ from corfu.messages import (
     GroupIs,
     HoldsAre,
     HolesAre,
+    ServiceKind,
     ServiceStatus,
     SlowClientsAre,
     SpaceIs,
@@ -87,6 +91,7 @@ async def collect_status(
     status = replace(
         status, services=services, contacts=contacts, holes=holes, left=left, archive=archive
     )
+    status = replace(status, other_servers=await _other_servers(client, status, before))
     announced = {
         "has_archive": archive,
         "has_gateways": status.cells,
@@ -187,6 +192,25 @@ async def _archive(
     else:
         probes = await probe_archivers(client, archive, budget_s)
     return await read_loss(client, replace(archive, probes=probes), earlier)
+
+
+async def _other_servers(
+    client: AdminClient, status: ClusterStatus, before: ClusterStatus | None
+) -> tuple[ServerSample, ...]:
+    """Sample the archivers and the units that left, as often as the other servers are probed."""
+    if before is not None and before.probes is status.probes:
+        return before.other_servers
+    archivers = [each.address for each in status.archivers]
+    archivers += [each.address for each in (status.archive.down if status.archive else ())]
+    for each in status.services or ():
+        if each.report.kind is ServiceKind.ARCHIVER:
+            # The leader names an archiver by its address. Any other name is a client's.
+            with suppress(UsageError):
+                archivers.append(parse_address(each.report.name))
+    names = {each.unit.address: f"unit {each.unit.id}" for each in status.left}
+    names |= {at: f"archiver {at}" for at in archivers}
+    asks = (client.sample(name, at) for at, name in names.items() if at not in status.counts)
+    return tuple(await asyncio.gather(*asks))
 
 
 async def _holes(client: AdminClient, status: ClusterStatus) -> dict[str, int]:

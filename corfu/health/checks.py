@@ -48,6 +48,7 @@ def _limit_remarks(status: ClusterStatus) -> Iterator[Problem]:
 
 CHECKS: tuple[Callable[[ClusterStatus], Iterable[Problem]], ...] = (
     disks.disk_problems,
+    disks.journal_problems,
     network.link_problems,
     replicas.leader_problems,
     replicas.replica_problems,

@@ -3,44 +3,58 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 from corfu.cluster.goals import GoalStatus
-from corfu.config import CHECK_ERROR_COUNTER, CHECK_WAIT_COUNTER, COMMIT_WAIT_COUNTER, HUNG_S
+from corfu.config import (
+    CHECK_ERROR_COUNTER,
+    CHECK_WAIT_COUNTER,
+    COMMIT_WAIT_COUNTER,
+    DISK_DOWN_S,
+    HUNG_S,
+)
 
 from .problems import Problem, ProblemCode
-from .status import ClusterStatus
+from .status import ClusterStatus, ServerSample
 from .summary import is_full_and_read_only, is_retired
 
 SLOW_GOAL_PREFIX = b"slowdisk"
 """Start of the id of a drain that a leader has submitted for a degraded unit."""
 
+_FULL = errno.ENOSPC, errno.EDQUOT
 
-def _wait_s(counters: Mapping[str, int]) -> float:
-    return max(counters.get(CHECK_WAIT_COUNTER, 0), counters.get(COMMIT_WAIT_COUNTER, 0)) / 1e6
+
+def _symptom(server: ServerSample, hung_s: float) -> str:
+    """Return what is wrong with a server's disk, other than a lack of space; "" if nothing is."""
+    wait_s = max(server.seconds(each) or 0 for each in (CHECK_WAIT_COUNTER, COMMIT_WAIT_COUNTER))
+    if wait_s >= hung_s:
+        return f"has not finished a write for {wait_s:.0f} s"
+    if (error := server.count(CHECK_ERROR_COUNTER)) is None or error in _FULL:
+        return ""
+    return f"failed a write ({errno.errorcode.get(error, 'EIO')})"
 
 
 def disk_problems(status: ClusterStatus) -> Iterator[Problem]:
-    """Report each server whose disk hangs, fails or is full, although it still answers."""
-    for replica in status.replicas:
-        counters, subject = status.counts.get(replica.address, {}), f"replica {replica.id}"
-        disk, error = (
-            f"the disk of {subject} at {replica.address}",
-            counters.get(CHECK_ERROR_COUNTER),
-        )
-        if (wait_s := _wait_s(counters)) >= HUNG_S:
-            symptom = f"has not finished a write for {wait_s:.0f} s"
-        elif error in (errno.ENOSPC, errno.EDQUOT):
+    """Report each server whose disk hangs or fails, and each replica whose disk is full."""
+    replicas = {each.address: each.id for each in status.replicas}
+    for server in (*status.servers, *status.other_servers):
+        name, at = server.name, server.address
+        disk = f"the disk of {name}" if name.endswith(str(at)) else f"the disk of {name} at {at}"
+        if at not in replicas:
+            if symptom := _symptom(server, DISK_DOWN_S):
+                remedy = "repair it, or stop the server and replace its disk"
+                yield Problem(ProblemCode.DISK_FAILING, name, f"{disk} {symptom}", remedy)
+        elif symptom := _symptom(server, HUNG_S):
+            text = f"{disk} {symptom}, and the replica cannot vote without it"
+            remedy = f"repair it, or run corfu sequencer replace {replicas[at]} NEW-ADDRESS"
+            yield Problem(ProblemCode.DISK_FAILING, name, text, remedy)
+        elif server.count(CHECK_ERROR_COUNTER) in _FULL:
             text = f"{disk} is full, and the replica votes only until its journal files are too"
-            yield Problem(ProblemCode.DISK_FULL, subject, text, "make space there")
-            continue
-        elif error is not None:
-            symptom = f"failed a write ({errno.errorcode.get(error, 'EIO')})"
-        else:
-            continue
-        text = f"{disk} {symptom}, and the replica cannot vote without it"
-        remedy = f"repair it, or run corfu sequencer replace {replica.id} NEW-ADDRESS"
-        yield Problem(ProblemCode.DISK_FAILING, subject, text, remedy)
+            yield Problem(ProblemCode.DISK_FULL, name, text, "make space there")
+
+
+def journal_problems(status: ClusterStatus) -> Iterator[Problem]:
+    """Report each server that cannot make a new journal file."""
     best = status.best
     unused = {
         e.address for e in best.units if is_retired(best, e) or is_full_and_read_only(best, e)

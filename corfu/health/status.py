@@ -133,6 +133,8 @@ class ClusterStatus:
     """The first ranges that should be fully replicated by now: their descriptions and sizes."""
     left: tuple[Departure, ...] = ()
     """The units that left the layout without being drained."""
+    other_servers: tuple[ServerSample, ...] = ()
+    """The samples of those units and of the archivers. One with a hung disk still sends them."""
     slow_clients: tuple[SlowClient, ...] = ()
     holds: HoldsAre | None = None
     archive: ArchiveReport | None = None

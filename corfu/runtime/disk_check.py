@@ -148,8 +148,12 @@ class CheckedDiskWorker:
                 raise error
             is_due = self._now() - max(tested_at, self._committed_at) >= WRITE_INTERVAL_S
             if error is None and (is_due or self._errno):
-                error, tested_at = await try_execute(self, *_TEST_WRITE), self._now()
+                error, tested_at = await self.test_write(), self._now()
             self._errno = 0 if error is None else error.errno or errno.EIO
+
+    async def test_write(self) -> OSError | None:
+        """Write and sync a small file. Return the disk's error."""
+        return await try_execute(self, *_TEST_WRITE)
 
     def _counts(self) -> dict[str, int]:
         """Return the counters for `GetCounts`. There are none while the disk works."""

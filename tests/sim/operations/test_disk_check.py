@@ -4,10 +4,14 @@ import asyncio
 
 import pytest
 
+from corfu.admin.admin_client import AdminClient
+from corfu.admin.status import collect_status
 from corfu.config import DISK_DOWN_S
+from corfu.health.problems import ProblemCode
 from corfu.runtime.disk_check import CHECK_INTERVAL_S
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from tests.sim.archive.cluster import archive_test, fill, read
+from tests.sim.archive_store import URL, bucket_test
 from tests.sim.cluster import cluster_test
 
 pytestmark = pytest.mark.rule("disk-is-checked")
@@ -82,3 +86,45 @@ async def test_unit_that_commits_makes_no_test_write(world):
     assert "disk-check.tmp" not in names
     await asyncio.sleep(3 * CHECK_INTERVAL_S)
     assert "disk-check.tmp" in names
+
+
+async def failing_disks(world):
+    """Return the subjects of the status's problems with disks, and all its other problems."""
+    client, cluster = AdminClient(world.open_driver(None)), ",".join(map(str, world.sequencers))
+    problems = (await collect_status(client, cluster, 1, world.loop.time)).problems
+    failing = [each for each in problems if each.code is ProblemCode.DISK_FAILING]
+    return [each.subject for each in failing], [str(e) for e in problems if e not in failing]
+
+
+@pytest.mark.parametrize(("number", "appends"), [(1, True), (1, False), (3, False)])
+@cluster_test(units_per_chain=2, spares=1)
+async def test_status_names_the_hung_disk_of_a_unit_or_a_spare(world, number, appends):
+    log = await world.log()
+    await log.append(b"x")
+    await asyncio.sleep(5)
+    world.units[number - 1].hang_disk()
+    if appends:
+        await log.append(b"y")
+    await asyncio.sleep(IDLE_HANG_S + 15)
+    assert (await failing_disks(world))[0] == [f"unit {number}"]
+    world.units[number - 1].heal()
+    await asyncio.sleep(20)
+    assert await failing_disks(world) == ([], [])
+
+
+@pytest.mark.parametrize("fault", ["hangs", "fails"])
+@pytest.mark.parametrize("store", ["", URL])
+@bucket_test(archivers=3)
+async def test_status_names_the_disk_of_an_idle_archiver(scenario, store, fault):
+    await scenario.archive_on(store=store)
+    await asyncio.sleep(10)
+    host = scenario.archivers[0]
+    if fault == "hangs":
+        host.hang_disk()
+    else:
+        host.disk.fail_next_sync(times=100)
+    await asyncio.sleep(IDLE_HANG_S + 1)
+    assert (await failing_disks(scenario))[0] == [f"archiver {host.address}"]
+    host.heal()
+    await asyncio.sleep(10)
+    assert await failing_disks(scenario) == ([], [])
