@@ -374,7 +374,7 @@ async def test_different_buckets_are_refused_before_a_move_begins(scenario):
     log = await in_folders(scenario, 1)
     restart_with(scenario.archivers[1], other := Bucket())
     await asyncio.sleep(2)
-    with pytest.raises(CommandError, match=r"stays in the archivers' folders.*different bucket"):
+    with pytest.raises(AdminError, match=r"stays in the archivers' folders.*different bucket"):
         await change_store(log, URL)
     assert scenario.bucket.objects == other.objects == {}
 
