@@ -107,7 +107,8 @@ def screen(
     snapshots: Sequence[ClusterStatus], view: View, kafka: GatewaySnapshot | None = None
 ) -> RenderableType:
     """Render the newest snapshot, with rates computed since the previous one."""
-    before, after, state = snapshots[-2:][0], snapshots[-1], snapshot_json(snapshots)
+    after, state = snapshots[-1], snapshot_json(snapshots)
+    before = snapshots[-2] if len(snapshots) > 1 else after
     leader = "no leader" if after.leader is None else f"replica {after.leader.replica} leads"
     health = ("degraded", "bold red") if after.problems else ("healthy", "bold green")
     rebuilds = rebuilds_of(before.best, after.best, max(after.at - before.at, 1e-3))

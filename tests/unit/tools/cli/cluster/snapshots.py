@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping
 from dataclasses import replace
 
@@ -33,5 +34,5 @@ def snapshot_at(at: float, tail: int | None, counts: Mapping[str, int] | None) -
 def shown(before: ClusterStatus, after: ClusterStatus, *sections: str) -> str:
     console = Console(width=80)
     with console.capture() as captured:
-        console.print(screen([before, after], View(set(sections))))
+        console.print(screen(deque([before, after]), View(set(sections))))
     return captured.get()
