@@ -312,7 +312,9 @@ class ReplicaCore:
             self.identity.incarnation, self._out, self._paxos.new_request, self.timers
         )
         self.group_handler = ConsumerGroupHandler(self, self._out, self._settings)
-        self.services = ServiceHandler(self, leader)
+        self.services = ServiceHandler(
+            self, leader, lambda now: self.archive_handler.archivers(now)
+        )
         self.archive_handler = ArchiveHandler(
             self, leader, accepts_few_archivers=self._settings.accept_few_archivers
         )

@@ -11,6 +11,7 @@ import math
 import random
 from collections.abc import Mapping
 
+from corfu.admin.services import list_services
 from corfu.archiver.files.follower import request_deadline
 from corfu.client.log_client import LogClient
 from corfu.client.tasks import TaskTracker
@@ -21,7 +22,7 @@ from corfu.gateway.core.membership import live_gateways
 from corfu.gateway.kafka.broker.checkpoints import CheckpointPointer
 from corfu.gateway.kafka.broker.headless import HeadlessBroker
 from corfu.gateway.kafka.broker.timeouts import StoredTimeouts
-from corfu.messages import CUT_OFF_SUFFIX, Cell
+from corfu.messages import Cell
 from corfu.types import Incarnation, Offset
 
 _TASK = "Kafka checkpoint"
@@ -90,8 +91,15 @@ class Checkpointer:
             self._repeat_at = log.endpoint.now() + _REPEAT_S
 
     async def _has_live_gateway(self) -> bool:
-        members = await live_gateways(self._log, request_deadline(self._log))
-        return any(not each.label.endswith(CUT_OFF_SUFFIX) for each in members)
+        """Return True if a gateway runs that reaches the units."""
+        log = self._log
+        members = {each.member for each in await live_gateways(log, request_deadline(log))}
+        if members and (leader := log.connection.leader) is not None:
+            reports = (
+                e.report.reachability for e in await list_services(log.endpoint, leader) or ()
+            )
+            members -= {each.member for each in reports if each and not each.reaches_units}
+        return bool(members)
 
     def _rank(self) -> int:
         """Return how many archivers come before this one in the current turn."""

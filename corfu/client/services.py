@@ -30,12 +30,16 @@ _TASK = "reach the leader"
 
 
 @asynccontextmanager
-async def reporting(log: LogClient, describe: Callable[[], ServiceReport]) -> AsyncIterator[None]:
+async def reporting(
+    log: LogClient,
+    describe: Callable[[], ServiceReport],
+    on_reply: Callable[[ServiceUpdated], None] = lambda _: None,
+) -> AsyncIterator[None]:
     """Send heartbeats, with the oldest of `log.tasks`, while the block runs.
 
     The last one reports the block's end or its error. There is none after a cancellation.
     """
-    heartbeats, last_error = asyncio.create_task(_repeat(log, describe)), None
+    heartbeats, last_error = asyncio.create_task(_repeat(log, describe, on_reply)), None
     try:
         yield
         last_error = ""
@@ -51,12 +55,17 @@ async def reporting(log: LogClient, describe: Callable[[], ServiceReport]) -> As
                 await _send(log, describe(), last_error)
 
 
-async def _repeat(log: LogClient, describe: Callable[[], ServiceReport]) -> None:
+async def _repeat(
+    log: LogClient,
+    describe: Callable[[], ServiceReport],
+    on_reply: Callable[[ServiceUpdated], None],
+) -> None:
     has_warned = False
     while True:
         report = describe()
         try:
-            await _send(log, report)
+            if (reply := await _send(log, report)) is not None:
+                on_reply(reply)
             log.tasks.succeeded(_TASK)
         except CorfuError as error:
             # The leader may still receive the heartbeats, if only its replies are lost.
@@ -89,7 +98,9 @@ def report_text(text: str) -> str:
     return printable.encode()[:REPORT_TEXT_BYTES_MAX].decode(errors="ignore")
 
 
-async def _send(log: LogClient, report: ServiceReport, last_error: str | None = None) -> None:
+async def _send(
+    log: LogClient, report: ServiceReport, last_error: str | None = None
+) -> ServiceUpdated | None:
     """Send the leader a heartbeat, which is the last if `last_error` is given. Raises CorfuError.
 
     A leader of release 0.6 ignores it, so the search for the leader uses another request. The
@@ -108,3 +119,4 @@ async def _send(log: LogClient, report: ServiceReport, last_error: str | None = 
             reply = await ask_or_none(endpoint, cluster.leader, heartbeat, _REPLY_S)
     if isinstance(reply, Rejected):
         raise error_of(reply)
+    return reply if isinstance(reply, ServiceUpdated) else None

@@ -7,10 +7,9 @@ from collections.abc import Iterator
 from corfu.client.directory.gateway_level import gateway_level
 from corfu.cluster.kafka_gateways import (
     COPIES_CONFIG,
-    name_in_label,
     stored_copies,
 )
-from corfu.messages import CUT_OFF_SUFFIX, EXTENDED_LEVEL, NO_ARCHIVER_SUFFIX
+from corfu.messages import EXTENDED_LEVEL
 from corfu.text.display import duration_text
 
 from .problems import CLUSTER, Problem, ProblemCode
@@ -23,24 +22,10 @@ EXPIRY_WARNING_S = 14 * 86400
 
 
 def gateway_problems(status: ClusterStatus) -> Iterator[Problem]:
-    """Report the Kafka gateways that are absent, are cut off from servers, or lack a listener."""
+    """Report the Kafka gateways that are absent, or lack a listener."""
     if status.gateways == ():
         text = "no Kafka gateway is running, so no Kafka partition has a leader"
         yield Problem(ProblemCode.GATEWAYS_INCOMPLETE, CLUSTER, text)
-    for each in status.gateways or ():
-        name = f"gateway {name_in_label(each.label)}"
-        if each.label.endswith(CUT_OFF_SUFFIX):
-            has_slots = each.target.first < each.target.end
-            effect = (
-                "its partitions are unavailable" if has_slots else "has given up its partitions"
-            )
-            text = f"{name} cannot reach the storage units, and {effect}"
-            remedy = "check the network between them. It resumes by itself"
-            yield Problem(ProblemCode.GATEWAY_CUT_OFF, name, text, remedy)
-        if each.label.endswith(NO_ARCHIVER_SUFFIX):
-            text = f"{name} reaches no archiver, so its consumers cannot read evicted records"
-            remedy = "check the network between them, or stop that gateway"
-            yield Problem(ProblemCode.GATEWAY_CUT_OFF, name, text, remedy)
     offered = []
     for gateway in status.kafka_gateways:
         if gateway.is_standby:

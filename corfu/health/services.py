@@ -12,6 +12,7 @@ from corfu.text.display import duration_text
 from corfu.text.escaping import escape_name
 
 from .problems import Problem, ProblemCode
+from .reachability import reachability_problems
 from .status import ClusterStatus, Contacts
 
 STALLED_S = 30
@@ -41,6 +42,7 @@ def service_problems(services: Sequence[ServiceStatus], contacts: Contacts) -> I
                 remedy = "read its log, and restart it if this lasts"
                 yield Problem(ProblemCode.SERVICE_STALLED, subject_of(report), text, remedy)
             peers = [each.report for each in services if each.report.kind is report.kind]
+            yield from reachability_problems(report, peers)
             yield from _address_problems(report, peers, contacts)
         elif service.state is not ServiceState.UNKNOWN:
             text = f"{_title(report)} {state_text(service)}"

@@ -30,11 +30,6 @@ IN_PROGRESS_MAX = 16
 """The maximum number of in-progress records that one heartbeat reports."""
 MEMBER_LABEL_MAX = 100
 
-CUT_OFF_SUFFIX = " units=unreachable"
-"""The end of a gateway's member label while it cannot reach the storage units."""
-NO_ARCHIVER_SUFFIX = " archive=silent"
-"""The end of a Kafka gateway's label while it reaches the units, but no archiver."""
-
 
 class SlotMapping(enum.IntEnum):
     """How a group maps records to hash slots. The numbers are stored and must never change.

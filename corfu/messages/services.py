@@ -7,6 +7,7 @@ import enum
 from msgspec import Struct
 
 from corfu.keys import Role
+from corfu.messages.groups import MemberId
 from corfu.messages.kinds import numbered
 from corfu.messages.kinesis import KinesisGatewayStatus
 from corfu.messages.pulsar import PulsarGatewayStatus
@@ -63,6 +64,37 @@ class UnfinishedTask(Struct, frozen=True):
     obstacle: str = ""
 
 
+class PeerListener(Struct, frozen=True):
+    """An advertised address of the gateway with a member id."""
+
+    member: MemberId
+    address: Address
+
+
+class Reachability(Struct, frozen=True):
+    """What a gateway reaches.
+
+    Attributes:
+        member: Its id in its group; `NO_MEMBER` for a Kinesis gateway, which has no slots.
+        silent_peers: The listeners of other gateways that take no connection from it.
+        is_excluded: The last `GatewayAdvice.is_excluded`, which a new leader continues from.
+    """
+
+    member: MemberId
+    reaches_units: bool = True
+    reaches_archivers: bool = True
+    silent_peers: tuple[PeerListener, ...] = ()
+    is_excluded: bool = False
+
+
+class GatewayAdvice(Struct, frozen=True):
+    """Whether the leader prefers more capable gateways to this one, and what it should probe."""
+
+    is_excluded: bool
+    archivers: tuple[Address, ...]
+    peers: tuple[PeerListener, ...]
+
+
 class ServiceReport(Struct, frozen=True):
     """What a service reports about itself.
 
@@ -75,6 +107,7 @@ class ServiceReport(Struct, frozen=True):
         pulsar, kinesis: The counters of such a gateway.
         listeners: The titles of a Kafka gateway's listeners.
         is_standby: Whether it waits outside its group, because it lacks a listener of the others.
+        reachability: Set for a gateway, unless it is starting or on standby.
     """
 
     kind: ServiceKind
@@ -87,6 +120,7 @@ class ServiceReport(Struct, frozen=True):
     kinesis: KinesisGatewayStatus | None = None
     listeners: tuple[str, ...] = ()
     is_standby: bool = False
+    reachability: Reachability | None = None
 
 
 @numbered(540, Role.WRITER)
@@ -108,7 +142,12 @@ class RemoveService(SequencerMessage, frozen=True):
 
 @numbered(542, reply=True)
 class ServiceUpdated(SequencerMessage, frozen=True):
-    """Reply to `ServiceHeartbeat` and `RemoveService`."""
+    """Reply to `ServiceHeartbeat` and `RemoveService`.
+
+    `advice` is set for a report with a `reachability`, unless the leader is too new to know.
+    """
+
+    advice: GatewayAdvice | None = None
 
 
 class ServiceState(enum.IntEnum):

@@ -18,10 +18,8 @@ from corfu.errors import UnavailableError, UsageError
 from corfu.groups.assignment import HeartbeatPayload
 from corfu.groups.heartbeat import HeartbeatLoop
 from corfu.messages import (
-    CUT_OFF_SUFFIX,
     GATEWAYS_GROUP,
     MEMBER_LABEL_MAX,
-    NO_ARCHIVER_SUFFIX,
     GetGroup,
     GroupHeartbeatReply,
     GroupId,
@@ -35,12 +33,6 @@ from corfu.types import Offset, Position
 
 _DRAIN_S = 2.5
 """Longest wait for in-flight appends. It exceeds the lease, within which an append gives up."""
-
-_WITHDRAWN_HEARTBEAT_S = 0.5
-"""Interval of the heartbeats that keep a withdrawn gateway in `corfu status`."""
-
-_SESSION_S = 3.5
-"""Silence after which the leader has ended a gateway's session. Only a new session gets slots."""
 
 _REQUEST_TIMEOUT_S = 5.0
 _NO_CURSOR = Position(Offset(0), 0)
@@ -76,7 +68,7 @@ class GatewayMembership:
         self.lease_until = -math.inf
         self._log = log
         self.member = MemberId(member)
-        self._label = label[: MEMBER_LABEL_MAX - len(CUT_OFF_SUFFIX)]
+        self._label = label[:MEMBER_LABEL_MAX]
         self._changed = changed
         self._drain = drain
         self.group = group
@@ -85,12 +77,11 @@ class GatewayMembership:
         """The slots that the sequencer has on record: `fences`, plus those being released."""
         self._highest: dict[int, int] = {}
         self._draining: dict[asyncio.Task[None], frozenset[int]] = {}
-        self._heartbeats: HeartbeatLoop | None = None
         self._leaving = False
-        """Whether the gateway is releasing all slots, because it stops or has withdrawn."""
-        self._is_stopping = False
-        self._is_cut_off = self._lacks_archivers = False
-        self._is_rejoining = False
+        self.is_cut_off = False
+        """Whether the gateway cannot reach the storage units. `ReachabilityMonitor` sets it."""
+        self.is_withdrawn = False
+        """Whether it is cut off and the leader has taken its slots. It then has no lease."""
 
     def fence(self, slot: int) -> int | None:
         """Return a slot's fencing token, or None if it is not held or the lease has expired."""
@@ -99,60 +90,18 @@ class GatewayMembership:
     async def run(self) -> None:
         """Send heartbeats, even without replies, until `leave` has handed over all slots."""
         identity = self.group, await self._group_id(), self.member
-        self._heartbeats = HeartbeatLoop(
-            self._log.internals.backend.cluster, self, identity, self._label
-        )
+        heartbeats = HeartbeatLoop(self._log.internals.backend.cluster, self, identity, self._label)
         try:
-            while True:
-                await self._heartbeats.run_until_left(lambda: None)
-                await self._pause(_WITHDRAWN_HEARTBEAT_S)
-                if not self._is_cut_off:
-                    await self._pause(_SESSION_S)
-                    self._leaving, self._is_rejoining = False, True
-                if self._is_stopping:
-                    return
+            await heartbeats.run_until_left(lambda: None)
         finally:
             for task in self._draining:
                 task.cancel()
 
     def leave(self) -> None:
         """Release all slots permanently."""
-        self._leaving = self._is_stopping = True
+        self._leaving = True
         self._set_fences({})
         self.wake_heartbeat()
-
-    def set_cut_off(self, is_cut_off: bool) -> None:
-        """Report in the member label whether this gateway is cut off from the storage units."""
-        self._is_cut_off = is_cut_off
-        self._update_label()
-
-    def set_lacks_archivers(self, lacks_archivers: bool) -> None:
-        """Report in the member label whether this gateway reaches no archiver."""
-        self._lacks_archivers = lacks_archivers
-        self._update_label()
-
-    def _update_label(self) -> None:
-        suffix = CUT_OFF_SUFFIX if self._is_cut_off else NO_ARCHIVER_SUFFIX * self._lacks_archivers
-        if self._heartbeats is not None:
-            self._heartbeats.label = self._label + suffix
-            assert len(self._heartbeats.label) <= MEMBER_LABEL_MAX
-            self.wake_heartbeat()
-
-    @property
-    def is_withdrawn(self) -> bool:
-        """Whether the gateway has released its slots while it cannot reach the storage units."""
-        return self._leaving and self._is_cut_off
-
-    def withdraw(self) -> None:
-        """Release all slots and the lease. The gateway rejoins once it is no longer cut off."""
-        self._leaving, self.lease_until = True, -math.inf
-        self._set_fences({})
-        self.wake_heartbeat()
-
-    async def _pause(self, seconds: float) -> None:
-        until = self.now() + seconds
-        while not self._is_stopping and (left_s := until - self.now()) > 0:
-            await self._log.endpoint.sleep(min(left_s, _WITHDRAWN_HEARTBEAT_S))
 
     def heartbeat(self) -> HeartbeatPayload:
         """Return the next heartbeat's payload, which releases the slots that have drained."""
@@ -166,12 +115,9 @@ class GatewayMembership:
 
     def handle_reply(self, reply: GroupHeartbeatReply, sent: float) -> None:
         """Renew the lease, and update the held slots from a heartbeat reply."""
-        if self._is_rejoining and reply.target.first == reply.target.end:
-            # The old session has outlasted the pause, so leave and pause again.
-            self._leaving = True
-        self._is_rejoining = False
-        if self._is_stopping or not self._leaving:
-            self.lease_until = sent + reply.lease_ms / 1e3
+        # The state of a withdrawn gateway is stale, so its clients must go to the others.
+        self.is_withdrawn = self.is_cut_off and reply.target.first == reply.target.end
+        self.lease_until = -math.inf if self.is_withdrawn else sent + reply.lease_ms / 1e3
         last, self._last_reply = self._last_reply, reply
         if last is not None and (last.ranges, last.target) == (reply.ranges, reply.target):
             return

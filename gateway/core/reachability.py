@@ -1,154 +1,186 @@
-"""Detects that a gateway cannot reach the storage units, and decides when it gives up its slots.
+"""Probes the storage units, the archivers and the other gateways' listeners.
 
-Heartbeats go to the sequencer, so such a gateway would otherwise keep slots that it cannot serve.
-It first reports the problem in its member label. It withdraws only if another gateway does not
-report it too: while the units are down for everyone, moving slots would only add a rebalance to the
-outage.
+A gateway only reports the results in its heartbeats. The leader compares the reports, and decides
+which gateways get hash slots: rule `most-capable-lead`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from itertools import count
 
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError, UnavailableError
-from corfu.messages import CUT_OFF_SUFFIX, Inspect
-from corfu.ports import UnansweredError
+from corfu.messages import NO_MEMBER, Inspect, PeerListener, Reachability, ServiceUpdated
+from corfu.ports import UnansweredError, answers_probe
 from corfu.types import Address, Offset
 
-from .membership import GatewayMembership, live_gateways
+from .membership import GatewayMembership
 from .tasks import LOG
 
-_PROBE_INTERVAL_S = 2.0
-"""The pause between probes while the units answer."""
+_INTERVAL_S = 2.0
+"""The interval between rounds of probes while all succeed."""
 
 _PROBE_S = 1.0
-"""The timeout of a probe, and the interval between probes after one has failed."""
+"""The timeout of a probe, and the interval between rounds after one has failed."""
 
-_FAILURES_TO_REPORT = 4
-"""Consecutive failed probes before the report. By then the leader has replaced a dead unit."""
+_ROUNDS_PER_FULL_ROUND = 3
+"""The other rounds probe only the units and what has failed, which keeps an idle gateway cheap."""
 
-_FAILURES_TO_WITHDRAW = 4
-"""Further failed probes before withdrawing. By then other affected gateways have reported too."""
+_FAILURES_MIN = 4
+"""Consecutive failed probes before a report. By then the leader has replaced a dead unit."""
 
-_SUCCESSES_MIN, _SUCCESSES_MAX = 3, 60
-"""Consecutive successful probes before rejoining. The number doubles with each withdrawal."""
-
-_STABLE_S = 600.0
-"""A gateway that has served for this long needs only `_SUCCESSES_MIN` probes again."""
+_ARCHIVER_FAILURES_MIN = 9
+"""The same for archivers. By then the leader's replies no longer list a dead one."""
 
 
-class ReachabilityMonitor:
-    """Probes the units, and withdraws the gateway from its group while it alone is cut off.
+class _Prober:
+    """Counts the consecutive failed probes of each target of one kind.
 
     It counts probes and not time, so a stall of this process is not mistaken for a failure.
     """
 
-    def __init__(
-        self,
-        log: LogClient,
-        membership: GatewayMembership,
-        catch_up: Callable[[], Awaitable[None]],
-        replayed: Callable[[], int],
-    ) -> None:
-        """`catch_up` waits for replay, and `replayed` returns the offset that it has reached."""
-        self._log = log
-        self._membership = membership
-        self._catch_up = catch_up
-        self._replayed = replayed
+    def __init__(self, answers: Callable[[Address], Awaitable[bool]], failures_min: int) -> None:
+        self._answers, self._failures_min = answers, failures_min
+        self.failures: dict[Address, int] = {}
 
-    async def run(self) -> None:
-        """Monitor the units until cancelled."""
-        now, successes, stable_at = self._log.endpoint.now, _SUCCESSES_MIN, 0.0
-        while True:
-            await self._wait_for_failure()
-            self._membership.set_cut_off(True)
-            if await self._should_withdraw():
-                LOG.warning("handing all slots to the gateways that reach the storage units")
-                self._membership.withdraw()
-                is_stable = now() >= stable_at
-                successes = _SUCCESSES_MIN if is_stable else min(2 * successes, _SUCCESSES_MAX)
-                await self._wait_for_recovery(successes)
-                await self._replay_backlog()
-                stable_at = now() + _STABLE_S
-            LOG.info("the storage units answer again")
-            self._membership.set_cut_off(False)
+    async def probe(self, addresses: Iterable[Address]) -> None:
+        """Probe these addresses, and forget all others."""
+        wanted = sorted(set(addresses))
+        answers = zip(wanted, await asyncio.gather(*map(self._answers, wanted)), strict=True)
+        self.failures = {each: self.failures.get(each, 0) + 1 for each, ok in answers if not ok}
 
-    async def _wait_for_failure(self) -> None:
-        failures, silent = 0, list[Address]()
-        while failures < _FAILURES_TO_REPORT:
-            if not failures:
-                await self._log.endpoint.sleep(_PROBE_INTERVAL_S)
-            silent = await self._probe()
-            failures = failures + 1 if silent else 0
-        LOG.warning("cannot reach the storage units at %s", ", ".join(map(str, silent)))
+    @property
+    def unreachable(self) -> list[Address]:
+        return [each for each, failures in self.failures.items() if failures >= self._failures_min]
 
-    async def _should_withdraw(self) -> bool:
-        """Return True once another gateway should take over, or False once the units answer."""
-        failures = 0
-        while failures < _FAILURES_TO_WITHDRAW:
-            if not await self._probe():
-                return False
-            failures = failures + 1 if await self._others_serve() else 0
-        return True
+    @property
+    def is_undecided(self) -> bool:
+        return len(self.unreachable) < len(self.failures)
 
-    async def _wait_for_recovery(self, wanted: int) -> None:
-        successes = 0
-        while successes < wanted:
-            if await self._probe():
-                successes = 0
-            elif await self._others_serve():
-                successes += 1
-                await self._log.endpoint.sleep(_PROBE_S)
-            else:
-                return
 
-    async def _replay_backlog(self) -> None:
-        """Replay for as long as that makes progress, since slots are unavailable until it ends."""
-        before = -1
-        while before != (before := self._replayed()):
-            with suppress(UnavailableError):
-                await self._catch_up()
-                return
+class ReachabilityMonitor:
+    """Finds out which servers a gateway reaches.
 
-    async def _others_serve(self) -> bool:
-        """Return True if another gateway is known to be alive and not cut off."""
-        try:
-            deadline = self._log.endpoint.now() + _PROBE_S
-            members = await live_gateways(self._log, deadline, self._membership.group)
-        except UnavailableError:
-            return False
-        return any(
-            each.member != self._membership.member
-            and each.label
-            and not each.label.endswith(CUT_OFF_SUFFIX)
-            for each in members
+    Attributes:
+        probe_listener: Tries a TCP connection, as `probe_tcp` does. The process sets it.
+        reaches_units: False from several failed rounds until one succeeds.
+        is_excluded: Whether the leader prefers more capable gateways to this one.
+    """
+
+    def __init__(self, log: LogClient, membership: GatewayMembership | None = None) -> None:
+        """A Kinesis gateway has no `membership`."""
+        self.probe_listener: Callable[[Address], Awaitable[str | None]] | None = None
+        self.is_excluded = False
+        self.reaches_units = self._reaches_archivers = True
+        self._log, self._membership = log, membership
+        self._is_running = False
+        self._archiver_addresses: tuple[Address, ...] = ()
+        self._peers: tuple[PeerListener, ...] = ()
+        self._units = _Prober(self._unit_answers, _FAILURES_MIN)
+        self._archivers = _Prober(self._archiver_answers, _ARCHIVER_FAILURES_MIN)
+        self._listeners = _Prober(self._listener_answers, _FAILURES_MIN)
+
+    @property
+    def report(self) -> Reachability | None:
+        """The results for the next heartbeat; None while the gateway wants no slots."""
+        if not self._is_running:
+            return None
+        silent = self._listeners.unreachable
+        return Reachability(
+            NO_MEMBER if self._membership is None else self._membership.member,
+            self.reaches_units,
+            self._reaches_archivers,
+            tuple(each for each in self._peers if each.address in silent),
+            self.is_excluded,
         )
 
-    async def _probe(self) -> list[Address]:
-        """Return the heads and tail units of the current chains that do not answer."""
-        cluster = self._log.internals.backend.cluster
-        ends = {
-            id_ for chain in cluster.layout.open_segment.chains for id_ in chain[:1] + chain[-1:]
-        }
-        addresses = [cluster.layout.unit(id_).address for id_ in sorted(ends)]
-        answers = await asyncio.gather(*map(self._answers, addresses))
-        silent = [address for address, ok in zip(addresses, answers, strict=True) if not ok]
-        if silent:
+    def on_reply(self, reply: ServiceUpdated) -> None:
+        """Learn the leader's decision, and what to probe."""
+        if (advice := reply.advice) is None:
+            return
+        if advice.is_excluded and not self.is_excluded:
+            LOG.warning("the leader prefers more capable gateways to this one: see corfu status")
+        self.is_excluded, self._archiver_addresses = advice.is_excluded, advice.archivers
+        # A new process at the same address must not inherit the failures of the previous one.
+        for each in set(advice.peers).difference(self._peers):
+            self._listeners.failures.pop(each.address, None)
+        self._peers = advice.peers
+
+    async def run(self, replay_backlog: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Probe until cancelled. A withdrawn gateway awaits `replay_backlog` before it recovers."""
+        endpoint, self._is_running = self._log.endpoint, True
+        try:
+            for number in count(1):
+                began, is_full = endpoint.now(), number % _ROUNDS_PER_FULL_ROUND == 0
+                work = [self._check_units(replay_backlog)]
+                if is_full or self._archivers.failures:
+                    work.append(self._check_archivers())
+                if is_full or self._listeners.failures:
+                    work.append(self._listeners.probe(each.address for each in self._peers))
+                await (asyncio.gather(*work) if len(work) > 1 else work[0])
+                is_undecided = self._archivers.is_undecided or self._listeners.is_undecided
+                interval_s = _PROBE_S if is_undecided or self._units.failures else _INTERVAL_S
+                await endpoint.sleep(max(0.0, began + interval_s - endpoint.now()))
+        finally:
+            self._is_running = False
+
+    async def _check_units(self, replay_backlog: Callable[[], Awaitable[None]] | None) -> None:
+        """Probe the heads and the tail units of the current chains."""
+        cluster, membership = self._log.internals.backend.cluster, self._membership
+        chains = cluster.layout.open_segment.chains
+        ends = (id_ for chain in chains for id_ in chain[:1] + chain[-1:])
+        await self._units.probe(cluster.layout.unit(id_).address for id_ in ends)
+        if self._units.failures:
             # The leader may have replaced these units.
             await cluster.refresh()
-        return silent
+        if self.reaches_units and (silent := self._units.unreachable):
+            LOG.warning("cannot reach the storage units at %s", ", ".join(map(str, silent)))
+            self.reaches_units = False
+        elif not (self.reaches_units or self._units.failures):
+            if replay_backlog is not None and membership is not None and membership.is_withdrawn:
+                await replay_backlog()
+            LOG.info("the storage units answer again")
+            self.reaches_units = True
+        if membership is not None:
+            membership.is_cut_off = not self.reaches_units
 
-    async def _answers(self, address: Address) -> bool:
+    async def _check_archivers(self) -> None:
+        """Probe all live archivers. One is enough, because each answers any read."""
+        addresses, prober = set(self._archiver_addresses), self._archivers
+        await prober.probe(addresses)
+        if len(prober.failures) < len(addresses) or not addresses:
+            self._reaches_archivers, prober.failures = True, {}
+        elif self._reaches_archivers and not prober.is_undecided:
+            LOG.warning("cannot reach the archivers at %s", ", ".join(map(str, prober.failures)))
+            self._reaches_archivers = False
+
+    async def _unit_answers(self, address: Address) -> bool:
         endpoint = self._log.endpoint
         # Units of every version answer `Inspect`, in any epoch and even with a full disk.
         message = Inspect(endpoint.new_request(), Offset(0), Offset(1))
-        deadline = endpoint.now() + _PROBE_S
         try:
             await endpoint.ask(address, message, _PROBE_S)
         except (UnansweredError, CorfuError):
-            await endpoint.sleep(max(deadline - endpoint.now(), 0))
             return False
         return True
+
+    async def _archiver_answers(self, address: Address) -> bool:
+        return await answers_probe(self._log.endpoint, address, _PROBE_S)
+
+    async def _listener_answers(self, address: Address) -> bool:
+        """An unknown host counts as reached, since the name may be meant for another network."""
+        return self.probe_listener is None or not await self.probe_listener(address)
+
+
+async def replay_backlog(
+    catch_up: Callable[[], Awaitable[None]], replayed: Callable[[], int]
+) -> None:
+    """Catch up for as long as that makes progress, since new slots are unavailable until then."""
+    before = -1
+    while before != (before := replayed()):
+        with suppress(UnavailableError):
+            await catch_up()
+            return

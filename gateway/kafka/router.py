@@ -239,7 +239,9 @@ class RequestRouter:
             CorfuError: The gateway cannot continue.
         """
         await self.access.refresh(self.broker.log.settings.timeout_s)
-        async with reporting(self.broker.log, self.broker.report):
+        async with reporting(
+            self.broker.log, self.broker.report, self.broker.reachability.on_reply
+        ):
             tasks = [self.broker.run(), *map(self._when_ready, self._background_tasks)]
             try:
                 await run_until_first(*tasks, self.access.run())

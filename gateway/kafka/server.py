@@ -31,6 +31,7 @@ from corfu.gateway.kafka.state.listeners import Listener
 from corfu.gateway.tls import TlsContext, certified_address
 from corfu.keys import Role
 from corfu.runtime.busy_polling import BusyPoller
+from corfu.runtime.tcp_probe import probe_tcp
 from corfu.types import Address
 
 
@@ -129,6 +130,7 @@ async def _run(
             settings=BrokerSettings(offsets_retention_s=options.offsets_retention_s),
             listeners=[each.advertised for each in bound],
         )
+        broker.reachability.probe_listener = probe_tcp
         has_key = any(each.mechanisms or each.has_certificate_logins for each in options.listeners)
         sasl = SaslSettings(os.urandom, has_key, options.external_logins)
         gateway = RequestRouter(broker, options.defaults, sasl)

@@ -88,7 +88,14 @@ class KinesisApp:
         keys = () if authenticator is None else key_counters(self._usage, authenticator.access)
         status = KinesisGatewayStatus(url, version, service.followers.subscriptions, counters, keys)
         address = address_in(url)
-        return ServiceReport(ServiceKind.KINESIS, str(address), version, (address,), kinesis=status)
+        return ServiceReport(
+            ServiceKind.KINESIS,
+            str(address),
+            version,
+            (address,),
+            kinesis=status,
+            reachability=service.reachability.report,
+        )
 
     def end_subscriptions(self) -> None:
         """End all subscriptions, so that their clients continue at another gateway."""
@@ -127,6 +134,9 @@ class KinesisApp:
             await authenticator.check_label(signature)
             body = await exchange.read_body(route.body_bytes_max)
             caller = await authenticator.verify(signature, body)
+        if service.reachability.is_excluded and not service.reachability.reaches_units:
+            text = "this gateway cannot reach the storage units, but another one can: try again"
+            raise KinesisError(ErrorType.INTERNAL_FAILURE, text)
         await service.turns.wait(route.request)
         service.turns.spent_us += len(body) // _BYTES_PER_US
         request = encoding.decode(body, route.request)
@@ -199,4 +209,8 @@ class KinesisApp:
 
     def _headers(self, content_type: bytes) -> list[tuple[bytes, bytes]]:
         request_id = f"{self.service.log.client_id}-{next(self._request_numbers)}"
-        return [(b"content-type", content_type), (b"x-amzn-requestid", request_id.encode())]
+        headers = [(b"content-type", content_type), (b"x-amzn-requestid", request_id.encode())]
+        if self.service.reachability.is_excluded:
+            # The load balancer may give the client's next connection to a more capable gateway.
+            headers.append((b"connection", b"close"))
+        return headers

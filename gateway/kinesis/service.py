@@ -11,6 +11,7 @@ from corfu.client.log_client import LogClient
 from corfu.errors import UnknownStreamError
 from corfu.gateway.core.catalog_entries import Interface
 from corfu.gateway.core.kinesis_rows import RETENTION_HOURS_MIN, TABLE, StreamRow
+from corfu.gateway.core.reachability import ReachabilityMonitor
 from corfu.gateway.core.stream_registry import StreamRegistry
 from corfu.gateway.core.tasks import run_periodically, run_until_first
 from corfu.gateway.core.turn_budget import TurnBudget
@@ -60,6 +61,7 @@ class KinesisService:
         self.wall_ms = log.clock.unix_ms
         self.registry = StreamRegistry(log, Interface.KINESIS, catalog.read_stored)
         self.catalog = catalog
+        self.reachability = ReachabilityMonitor(log)
         self.cache = ChunkCache(log, catalog)
         self.followers = StreamFollowers(log, catalog, self.cache)
         self.read_semaphore = asyncio.Semaphore(_READS_MAX)
@@ -77,7 +79,9 @@ class KinesisService:
 
     async def run(self) -> None:
         """Maintain the cache and the catalog, until cancelled."""
-        await run_until_first(self._maintain(), self.registry.run(), self.cache.lease.run())
+        await run_until_first(
+            self._maintain(), self.registry.run(), self.cache.lease.run(), self.reachability.run()
+        )
 
     async def _maintain(self) -> None:
         """Free old chunks, and keep the catalog near the tail so that requests read little."""

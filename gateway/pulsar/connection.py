@@ -86,7 +86,12 @@ class PulsarConnections(ConnectionSet["PulsarConnection"]):
         )
         addresses = tuple(address_in(url) for url in urls if url)
         return ServiceReport(
-            ServiceKind.PULSAR, str(addresses[0]), status.version, addresses, pulsar=status
+            ServiceKind.PULSAR,
+            str(addresses[0]),
+            status.version,
+            addresses,
+            pulsar=status,
+            reachability=service.reachability.report,
         )
 
     def hold(self, size: int) -> None:

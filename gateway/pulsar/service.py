@@ -19,7 +19,7 @@ from corfu.errors import CorfuError, LogStateError, MissedTombstoneError
 from corfu.gateway.core.health import HealthCheck
 from corfu.gateway.core.pulsar_holds import hold_stored_subscriptions
 from corfu.gateway.core.pulsar_rows import TopicRow, state_table
-from corfu.gateway.core.reachability import ReachabilityMonitor
+from corfu.gateway.core.reachability import ReachabilityMonitor, replay_backlog
 from corfu.gateway.core.tasks import run_periodically, run_until_first
 from corfu.gateway.core.turn_budget import TurnBudget
 from corfu.messages import PULSAR_CATALOG, GuardedKind, PulsarCounters, SubscriptionHold
@@ -93,6 +93,7 @@ class PulsarService:
         self.wall_ms = wall_ms = log.clock.unix_ms
         self.schemas = SchemaRegistry(log, wall_ms, catalog.source.on_lost, catalog.schema_strategy)
         self.ownership = TopicOwnership(log, member, urls, self._release)
+        self.reachability = ReachabilityMonitor(log, self.ownership.membership)
         self.batches = BatchCache(log)
         self.health = HealthCheck(log)
         self.turns = TurnBudget()
@@ -328,10 +329,9 @@ class PulsarService:
         await asyncio.gather(*(self._unload(s, "it has moved to another gateway") for s in streams))
 
     async def _maintain(self) -> None:
-        catalog, membership = self.catalog, self.ownership.membership
-        units = ReachabilityMonitor(self.log, membership, self._catch_up, lambda: catalog.offset)
+        catalog = self.catalog
         await run_until_first(
-            units.run(),
+            self.reachability.run(lambda: replay_backlog(self._catch_up, lambda: catalog.offset)),
             catalog.registry.run(),
             self._watch_lease(),
             self._maintain_topics(),

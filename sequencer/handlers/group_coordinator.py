@@ -19,6 +19,7 @@ from corfu.core.timers import Timer, Timers
 from corfu.errors import LimitError
 from corfu.messages import (
     GATEWAY_GROUPS,
+    GATEWAYS_GROUP,
     GROUP_SLOTS,
     IN_PROGRESS_MAX,
     MEMBER_LABEL_MAX,
@@ -34,6 +35,7 @@ from corfu.messages import (
     MemberId,
     PurgeHeartbeatReply,
     RangeCursor,
+    ServiceKind,
     SlotMapping,
 )
 from corfu.messages.overloads import knows_purge_versions
@@ -63,6 +65,8 @@ from .context import HandlerContext
 from .features import FeatureHandler
 from .group_sessions import GroupSessions, MemberSession
 from .requests import LeaderRequests
+from .services import ALL_REPORTED_S, ServiceHandler
+from .target_assignment import NO_SLOTS
 
 COMMAND_BYTES_MAX = 16_000
 CURSORS_EVERY_S = 0.25
@@ -107,6 +111,7 @@ class GroupHandlerContext(HandlerContext, Protocol):
 
     requests: LeaderRequests
     feature_handler: FeatureHandler
+    services: ServiceHandler
     timers: Timers
     ages: OffsetAges
 
@@ -277,6 +282,14 @@ class GroupCoordinator:
         self._unsettled[member.group.id] = None
         self._arm()
 
+    def _add_target(self, member: MemberSession) -> None:
+        """Give a member its share of the slots, and prompt those that must release some."""
+        group = member.group
+        if not group.targets.is_full:
+            for donor in group.join(member.id):
+                self.request_heartbeat(group.members.get(donor))
+            self._unsettled[group.id] = None
+
     def _remove_target(self, member: MemberSession) -> None:
         """Give a member's target to the others, and prompt those that must release slots."""
         for donor in member.group.targets.leave(member.id):
@@ -329,10 +342,8 @@ class GroupCoordinator:
                 return refusal
             member = group.members[heartbeat.member] = MemberSession(group, heartbeat.member)
             self._by_silence[member] = None
-        if member.last is None and not heartbeat.leaving:
-            for donor in group.join(member.id):
-                self.request_heartbeat(group.members.get(donor))
-            self._unsettled[group.id] = None
+        if member.last is None and not (heartbeat.leaving or group.of_gateways):
+            self._add_target(member)
         number = -1 if member.last is None else member.last[0].number
         if heartbeat.number < number:
             return None
@@ -340,6 +351,8 @@ class GroupCoordinator:
         self._by_silence.move_to_end(member)
         if heartbeat.number > number:
             self._record_heartbeat(member, heartbeat)
+            if group.of_gateways:
+                self._choose_gateways(group, heartbeat.name)
         if not member.waits:
             member.waits = True
             self.replicate()
@@ -347,6 +360,22 @@ class GroupCoordinator:
             self._confirm_leadership()
         self._arm()
         return None
+
+    def _choose_gateways(self, group: GroupSessions, name: str) -> None:
+        """Give targets to the most capable gateways, or to all if none of those is a member."""
+        kind = ServiceKind.KAFKA if name == GATEWAYS_GROUP else ServiceKind.PULSAR
+        willing = {id_: each for id_, each in group.members.items() if not each.is_leaving}
+        wanted = willing.keys() - self._core.services.excluded_members(kind)
+        if self.awake_s < ALL_REPORTED_S and wanted & group.first_owners:
+            # The previous leader may have excluded the others, which have not reported that yet.
+            wanted &= group.first_owners
+        for id_, member in willing.items():
+            if (id_ in wanted or not wanted) and group.targets.of(id_) == NO_SLOTS:
+                self._add_target(member)
+        for id_, member in willing.items():
+            if wanted and id_ not in wanted and group.targets.of(id_) != NO_SLOTS:
+                self._remove_target(member)
+                self.request_heartbeat(member)
 
     def _confirm_leadership(self) -> None:
         """Start one round for all waiting heartbeats, if it is due.

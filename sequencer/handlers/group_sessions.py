@@ -55,6 +55,8 @@ class GroupSessions:
         self._since_reset = RangeTable.unpack(row)
         """The ranges after the last reset or change of mapping, or at the start of the term."""
         self.read(row, mapping)
+        self.first_owners = frozenset(filter(None, self.owned))
+        """The members that owned slots when the term began."""
         self.targets = TargetAssignment(self.table.ranges, is_even=of_gateways)
 
     def read(self, row: bytes, mapping: GroupMapping) -> None:
@@ -144,7 +146,7 @@ class GroupSessions:
         return self.targets.first_member if self.mapping.is_leaving_stored else None
 
     def join(self, member: MemberId) -> list[MemberId]:
-        """Handle a member's first heartbeat of this term. Return the members that lose slots."""
+        """Give a member a target, unless it has one. Return the members that lose slots."""
         return self.targets.join(member) if self.targets.of(member) == NO_SLOTS else []
 
     def is_switch_due(self, *, has_gateways: bool) -> bool:

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Sequence
 from heapq import nsmallest
 
 from corfu.messages import (
-    CUT_OFF_SUFFIX,
     GATEWAY_GROUPS,
     GROUP_SLOTS,
     GROUP_STREAMS_MAX,
@@ -469,8 +468,7 @@ class ConsumerGroupHandler:
         for id_, member in group.members.items():
             target = group.targets.of(id_)
             heartbeat = None if member.last is None else member.last[0]
-            # `corfu status` must report a gateway that has withdrawn.
-            is_idle = group.of_gateways and heartbeat and heartbeat.label.endswith(CUT_OFF_SUFFIX)
+            is_idle = group.of_gateways and not member.is_leaving
             if target != NO_SLOTS or id_ in group.owned or is_idle:
                 label, in_progress = (
                     ("", ()) if heartbeat is None else (heartbeat.label, heartbeat.in_progress)

@@ -5,6 +5,9 @@ No I/O and no timer: silence is measured when a heartbeat or a query arrives.
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Callable, Collection, Sequence
+
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -18,9 +21,13 @@ from corfu.messages import (
     REPORT_VALID_S,
     SERVICE_REPORT_BYTES_MAX,
     SERVICES_MAX,
+    ArchiverInfo,
+    GatewayAdvice,
     GetServices,
     KinesisGatewaysAre,
+    MemberId,
     Message,
+    PeerListener,
     PulsarGatewaysAre,
     RemoveService,
     ReportKinesisGateway,
@@ -44,8 +51,15 @@ from corfu.sequencer.state.services import (
 from corfu.types import Address
 
 from .context import HandlerContext
+from .gateway_ranking import GatewayRanking
 from .gateway_reports import is_valid_text
 from .requests import LeaderRequests, RejectedError, RequestHandler
+
+ALL_REPORTED_S = 2 * REPORT_INTERVAL_S
+"""The time after which a new leader has had a heartbeat of each running service."""
+
+_PEERS_MAX = 128
+"""A gateway probes at most this many listeners, so that its report fits in a heartbeat."""
 
 _REPLACEABLE_S = 3 * REPORT_INTERVAL_S
 """The silence after which a new service takes the place of another, before that is reported."""
@@ -64,7 +78,15 @@ class _Heard(Struct):
 class ServiceHandler:
     """Handles the heartbeats of services, and the requests that list and remove them."""
 
-    def __init__(self, core: HandlerContext, leader: LeaderRequests) -> None:
+    def __init__(
+        self,
+        core: HandlerContext,
+        leader: LeaderRequests,
+        archivers: Callable[[float], Sequence[ArchiverInfo]],
+    ) -> None:
+        """`archivers` returns the live archivers at a time."""
+        self._archivers = archivers
+        self._rankings = defaultdict[ServiceKind, GatewayRanking](GatewayRanking)
         self._core = core
         self._leader = leader
         self._heard: dict[ServiceId, _Heard] = {}
@@ -86,6 +108,7 @@ class ServiceHandler:
     def on_deposed(self) -> None:
         """Discard the heartbeats of the term."""
         self._heard, self._leads_since = {}, None
+        self._rankings.clear()
 
     @property
     def count(self) -> int:
@@ -96,6 +119,10 @@ class ServiceHandler:
         """Return the reports of the running services of one kind."""
         running = (each for each in self._heard.values() if _is_running(each, now))
         return [each.report for each in running if each.report.kind is kind]
+
+    def excluded_members(self, kind: ServiceKind) -> Collection[MemberId]:
+        """Return the gateways that should have no slots, because others are more capable."""
+        return self._rankings[kind].excluded.values()
 
     def statuses(self, now: float) -> list[ServiceStatus]:
         """Return the expected and the running services, by kind and name."""
@@ -184,14 +211,33 @@ class ServiceHandler:
             self._leader.propose_then(command, done, now)
 
     async def _on_heartbeat(self, message: ServiceHeartbeat) -> Message:
-        report, now = _as_reached(message.report, self._leader.sender_of(message)), self._leader.now
+        sender, now = self._leader.sender_of(message), self._leader.now
+        report = _as_reached(message.report, sender)
         self._check(report, message.error)
         self.record(report, now, is_stopping=message.is_stopping, error=message.error)
         is_unnamed = report.name != message.report.name
         if is_unnamed and message.is_stopping and not message.error and self.live(report.kind, now):
             # Nothing identifies a pod behind a load balancer, whose successor may run already.
             await self.remove(ServiceId(report.kind, report.name))
-        return ServiceUpdated(message.request)
+        if report.reachability is None:
+            return ServiceUpdated(message.request)
+        return ServiceUpdated(message.request, self._advise(report, sender, now))
+
+    def _advise(self, report: ServiceReport, sender: Address, now: float) -> GatewayAdvice | None:
+        """Rank the gateways of a report's kind again, and return the advice for its sender."""
+        running, ranking = self.live(report.kind, now), self._rankings[report.kind]
+        ranking.update({e.name: e.reachability for e in running if e.reachability is not None}, now)
+        if now - self.mark_leading(now) < ALL_REPORTED_S:
+            return None
+        peers = tuple(
+            PeerListener(each.reachability.member, address)
+            for each in running
+            if each.name != report.name and each.reachability and each.reachability.member
+            for address in each.addresses
+            if is_loopback(sender) or not is_loopback(address)
+        )
+        archivers = tuple(each.address for each in self._archivers(now))
+        return GatewayAdvice(report.name in ranking.excluded, archivers, peers[:_PEERS_MAX])
 
     async def _on_old_report(self, message: ReportKinesisGateway | ReportPulsarGateway) -> Message:
         """List a gateway of release 0.6 while it runs."""

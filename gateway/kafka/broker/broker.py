@@ -20,11 +20,10 @@ from corfu.errors import (
 from corfu.formats.labels import (
     SLOTS,
 )
-from corfu.gateway.core.archiver_monitor import monitor_archivers
 from corfu.gateway.core.cache_lease import CacheLease
 from corfu.gateway.core.catalog_entries import Interface
 from corfu.gateway.core.membership import GatewayMembership, live_gateways
-from corfu.gateway.core.reachability import ReachabilityMonitor
+from corfu.gateway.core.reachability import ReachabilityMonitor, replay_backlog
 from corfu.gateway.core.stream_registry import StreamRegistry
 from corfu.gateway.core.tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
 from corfu.gateway.kafka.state.commands import (
@@ -175,6 +174,7 @@ class Broker:
             lambda gained, lost: self._slots_changed(),
             lambda slots: self.writer.drain(),
         )
+        self.reachability = ReachabilityMonitor(log, self._membership)
         self.writer = LogWriter(
             self._replayer,
             self._membership,
@@ -222,7 +222,7 @@ class Broker:
 
     @property
     def is_withdrawn(self) -> bool:
-        """Whether the gateway has released its slots while it cannot reach the storage units."""
+        """Whether the gateway has lost its slots because it cannot reach the storage units."""
         return self._membership.is_withdrawn
 
     @property
@@ -313,6 +313,7 @@ class Broker:
             is_expected=is_ready,
             listeners=tuple(each.title for each in self.listeners),
             is_standby=self.is_standby,
+            reachability=self.reachability.report,
         )
 
     async def checkpoint(self) -> None:
@@ -399,10 +400,9 @@ class Broker:
             return
         await run_until_first(
             self._membership.run(),
-            ReachabilityMonitor(
-                self.log, self._membership, self.catch_up, lambda: self.applied_until
-            ).run(),
-            monitor_archivers(self.log, self._membership.set_lacks_archivers),
+            self.reachability.run(
+                lambda: replay_backlog(self.catch_up, lambda: self.applied_until)
+            ),
             retry_until_available(self.log, self._claim),
             retry_until_available(self.log, self._run_maintenance),
             retry_until_available(self.log, lambda: watch_archive(self, self.cache_lease)),

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from corfu.cluster.kafka_gateways import LABEL_PATTERN
-from corfu.messages import CUT_OFF_SUFFIX, MEMBER_LABEL_MAX
+from corfu.messages import MEMBER_LABEL_MAX
 
 FIRST_LEVEL = 1
 """The level of checkpoints and commands that name none."""
@@ -28,7 +28,7 @@ def member_label(name: str, listeners: Sequence[str] = ()) -> str:
 
     It has the gateway's name, the level that it supports, and its listeners' titles if they fit.
     """
-    suffix, room = f" level={LATEST_LEVEL}", MEMBER_LABEL_MAX - len(CUT_OFF_SUFFIX)
+    suffix, room = f" level={LATEST_LEVEL}", MEMBER_LABEL_MAX
     label = name[: room - len(suffix)] + suffix
     longer = f"{label} listeners={','.join(listeners)}"
     return longer if listeners and len(longer) <= room else label

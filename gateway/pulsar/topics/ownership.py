@@ -14,7 +14,7 @@ from corfu.errors import UsageError
 from corfu.formats.labels import slot_of
 from corfu.gateway.core.membership import GatewayMembership, live_gateways
 from corfu.gateway.pulsar.protocol.errors import not_ready
-from corfu.messages import CUT_OFF_SUFFIX, MEMBER_LABEL_MAX, PULSAR_GROUP, MemberStatus
+from corfu.messages import MEMBER_LABEL_MAX, PULSAR_GROUP, MemberStatus
 from corfu.runtime.event_loop import shared_task, shielded
 
 _WAIT_S = 6.0
@@ -39,7 +39,7 @@ class GatewayUrls(NamedTuple):
     @classmethod
     def of_label(cls, label: str) -> GatewayUrls:
         """Return the URLs in a member's label."""
-        service, http = cls(*label.removesuffix(CUT_OFF_SUFFIX).split()[:2])
+        service, http = cls(*label.split()[:2])
         return cls(service, http.replace("://:", _host_of(service), 1))
 
 
@@ -64,8 +64,10 @@ class TopicOwnership:
         release: Callable[[frozenset[int]], Awaitable[None]],
     ) -> None:
         """`release` unloads the topics of slots that are being handed over."""
-        if len(urls.label) > (most := MEMBER_LABEL_MAX - len(CUT_OFF_SUFFIX)):
-            raise UsageError(f"the URLs {urls.label} exceed {most} bytes: advertise a shorter host")
+        if len(urls.label) > MEMBER_LABEL_MAX:
+            raise UsageError(
+                f"the URLs {urls.label} exceed {MEMBER_LABEL_MAX} bytes: advertise a shorter host"
+            )
         self.urls = urls
         self.membership = GatewayMembership(
             log, member, urls.label, lambda _gained, _lost: None, release, PULSAR_GROUP
@@ -97,7 +99,7 @@ class TopicOwnership:
         slot, deadline = slot_of_topic(stream), self._log.internals.deadline(_WAIT_S)
         while not self.holds(stream):
             for each in await self.members():
-                label = each.label.removesuffix(CUT_OFF_SUFFIX)
+                label = each.label
                 is_live = label not in ("", self.urls.label) and each.silent_ms < _SILENT_MS_MAX
                 if is_live and each.target.first <= slot < each.target.end:
                     return GatewayUrls.of_label(label)

@@ -9,7 +9,7 @@ from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.gateway.kafka.broker.version_report import report_version
 from corfu.gateway.kafka.state.levels import member_label
 from corfu.gateway.kafka.state.versions import encode_versions
-from corfu.messages import CELL_BYTES_MAX, CUT_OFF_SUFFIX, Cell
+from corfu.messages import CELL_BYTES_MAX, Cell
 from tests.sim.gateways import scenario_test
 
 SAMPLE = b'{"kafka1:9092":"0.1.1.dev20261226061205+gc61d85f","[::1]:9092":"0.2.0"}'
@@ -22,7 +22,7 @@ def decoded(value):
 def test_stored_sample_gives_each_gateway_its_version():
     versions = decoded(SAMPLE)
     assert encode_versions(versions, ()) == SAMPLE
-    label = member_label("[::1]:9092", ["PLAINTEXT"]) + CUT_OFF_SUFFIX
+    label = member_label("[::1]:9092", ["PLAINTEXT"]) + " units=unreachable"
     assert versions[name_in_label(label)] == "0.2.0"
 
 

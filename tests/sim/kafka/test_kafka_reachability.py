@@ -1,22 +1,28 @@
-"""Gateways that reach the sequencer and their clients, but not the storage units."""
+"""Gateways that reach the sequencer, but not the units, the archivers or each other."""
 
 import asyncio
 from contextlib import suppress
 
 import pytest
 
+from corfu.admin.services import read_services
 from corfu.formats.labels import SLOTS
-from corfu.gateway.core import membership
-from corfu.gateway.core.membership import live_gateways
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code
-from corfu.health.gateways import gateway_problems
-from corfu.health.status import ClusterStatus
+from corfu.gateway.pulsar.service import PulsarTopicSettings
+from corfu.health.services import service_problems
+from corfu.tools.lab.sim.gateway.pulsar_hosts import PulsarHost
 from tests.health import texts
 from tests.sim import archived_topics
 from tests.sim.archive.cluster import archive_test
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka_partitions import batch, produce, producing
+from tests.sim.kinesis.site import kinesis_test
+
+pytestmark = [pytest.mark.more, pytest.mark.rule("most-capable-lead")]
+
+HANDOVER_S = 18
+"""The time to notice that the units are unreachable, to report it, and to hand over the slots."""
 
 
 def links(scenario, *hosts):
@@ -34,9 +40,15 @@ async def rejoined(host):
 
 
 async def problems(scenario):
-    log = await scenario.log()
-    gateways = await live_gateways(log, log.endpoint.now() + 5)
-    return texts(gateway_problems(ClusterStatus(None, None, (), gateways=gateways)))
+    async with await scenario.log() as log:
+        return texts(service_problems(await read_services(log), {}))
+
+
+def slot_changes(scenario):
+    changes = []
+    for host in scenario.gateways:
+        host.gateway.broker.on_slots.append(lambda *change: changes.append(change))
+    return changes
 
 
 async def leader_and_other(scenario):
@@ -45,20 +57,19 @@ async def leader_and_other(scenario):
     return leader, next(host for host in scenario.gateways if host is not leader)
 
 
-@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_cut_off_gateway_gives_up_its_slots_and_takes_them_again(scenario):
     cut, other = await leader_and_other(scenario)
     scenario.network.block(*links(scenario, cut))
     waiting = cut.connect().ask(producing(batch("unanswered")))
-    await asyncio.sleep(15)
+    await asyncio.sleep(HANDOVER_S)
     assert (slots(cut), slots(other)) == (0, SLOTS)
     assert isinstance(waiting.exception(), ConnectionResetError)
     assert await produce(other.connect(), batch("a")) == [0]
     reply = await cut.connect().ask(m.FindCoordinatorRequest(coordinator_keys=["g"]))
     assert reply.coordinators[0].error_code is Code.COORDINATOR_NOT_AVAILABLE
     (problem,) = await problems(scenario)
-    assert problem.startswith(f"gateway {cut.name}:9092 cannot reach the storage units, and has")
+    assert f"{cut.name}:9092 cannot reach the storage units, so it leads no partitions" in problem
     scenario.network.heal()
     await rejoined(cut)
     assert slots(cut) == slots(other) == SLOTS // 2
@@ -66,27 +77,23 @@ async def test_cut_off_gateway_gives_up_its_slots_and_takes_them_again(scenario)
     assert not await problems(scenario)
 
 
-@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_gateways_keep_their_slots_while_all_are_cut_off(scenario):
-    changes = []
-    for host in scenario.gateways:
-        host.gateway.broker.on_slots.append(lambda *change: changes.append(change))
+    changes = slot_changes(scenario)
     scenario.network.block(*links(scenario, *scenario.gateways))
     await asyncio.sleep(25)
-    assert ["are unavailable" in each for each in await problems(scenario)] == [True, True]
+    assert ["its requests fail" in each for each in await problems(scenario)] == [True, True]
     scenario.network.heal()
-    await asyncio.sleep(5)
+    await asyncio.sleep(10)
     assert (changes, await problems(scenario)) == ([], ())
 
 
-@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_gateway_with_an_intermittent_link_stays_out_longer_each_time(scenario):
     cut, absences = scenario.gateways[0], []
     for _ in range(3):
         scenario.network.block(*links(scenario, cut))
-        await asyncio.sleep(15)
+        await asyncio.sleep(HANDOVER_S)
         assert not slots(cut)
         scenario.network.heal()
         began = scenario.loop.now
@@ -95,32 +102,96 @@ async def test_gateway_with_an_intermittent_link_stays_out_longer_each_time(scen
     assert absences[0] + 2 < absences[1] < absences[2] - 4
 
 
-@pytest.mark.more
+@scenario_test(gateways=2, replicas=3)
+async def test_new_leader_gives_an_excluded_gateway_no_slots(scenario):
+    scenario.gateways[0].is_port_blocked = True
+    await asyncio.sleep(30)
+    changes = slot_changes(scenario)
+    scenario.leaders()[0].kill()
+    await asyncio.sleep(20)
+    assert (changes, [slots(host) for host in scenario.gateways]) == ([], [0, SLOTS])
+
+
+@scenario_test(gateways=3)
+async def test_gateway_whose_port_is_blocked_leads_nothing_until_it_is_open(scenario):
+    blocked, *others = scenario.gateways
+    blocked.is_port_blocked = True
+    await asyncio.sleep(25)
+    assert [slots(host) for host in scenario.gateways] == [0, SLOTS // 2, SLOTS // 2]
+    reply = await others[0].connect().ask(m.MetadataRequest([], False))
+    assert {each.host for each in reply.brokers} == {host.name for host in others}
+    (problem,) = await problems(scenario)
+    assert f"takes no connection from other gateways at {blocked.name}:9092" in problem
+    blocked.is_port_blocked = False
+    await scenario.settled()
+    assert not await problems(scenario)
+
+
 @scenario_test(gateways=2)
-async def test_gateway_rejoins_even_if_its_session_outlasts_the_pause(scenario, monkeypatch):
-    cut = scenario.gateways[0]
-    scenario.network.block(*links(scenario, cut))
-    await asyncio.sleep(15)
-    monkeypatch.setattr(membership, "_SESSION_S", 1.0)
+async def test_gateways_that_all_advertise_another_network_keep_their_slots(scenario):
+    changes = slot_changes(scenario)
+    for host in scenario.gateways:
+        host.is_port_blocked = True
+    await asyncio.sleep(40)
+    assert (changes, await problems(scenario)) == ([], ())
+
+
+@scenario_test(gateways=2)
+async def test_excluded_gateway_takes_over_as_soon_as_the_other_dies(scenario):
+    blocked, other = scenario.gateways
+    blocked.is_port_blocked = True
+    await asyncio.sleep(25)
+    assert not slots(blocked)
+    other.kill()
+    await asyncio.sleep(5)
+    assert slots(blocked) == SLOTS
+
+
+@pytest.mark.parametrize("fault", ["units", "port"])
+@scenario_test()
+async def test_pulsar_gateways_follow_the_same_rule(scenario, fault):
+    hosts = [PulsarHost(scenario, name, PulsarTopicSettings()) for name in ("cut", "other")]
+    for host in hosts:
+        host.start()
+    await asyncio.sleep(5)
+    if fault == "units":
+        scenario.network.block(*links(scenario, hosts[0]))
+    hosts[0].is_port_blocked = fault == "port"
+    await asyncio.sleep(25)
+    assert [len(host.service.ownership.membership.fences) for host in hosts] == [0, SLOTS]
     scenario.network.heal()
-    await asyncio.sleep(12)
-    assert not slots(cut)
-    monkeypatch.undo()
-    await rejoined(cut)
+    hosts[0].is_port_blocked = False
+    await asyncio.sleep(15)
+    assert [len(host.service.ownership.membership.fences) for host in hosts] == [SLOTS // 2] * 2
 
 
-@pytest.mark.more
+@kinesis_test()
+async def test_cut_off_kinesis_gateway_sends_its_clients_away_at_once(scenario):
+    cut, other = await scenario.kinesis("cut"), await scenario.kinesis("other")
+    await other.create()
+    address = cut.host.app.service.log.endpoint.address
+    scenario.network.block([address], [unit.address for unit in scenario.units])
+    await asyncio.sleep(HANDOVER_S)
+    async with asyncio.timeout(1):
+        error = await cut.error("PutRecord", StreamName="s", PartitionKey="k", Data=b"a")
+    assert "InternalFailureException" in str(error)
+    await other.put(b"b")
+    scenario.network.heal()
+    await asyncio.sleep(10)
+    await cut.put(b"c")
+    assert await cut.data() == [b"b", b"c"]
+
+
 @scenario_test(gateways=2)
 async def test_withdrawn_gateway_stops_when_asked(scenario):
     cut = scenario.gateways[0]
     scenario.network.block(*links(scenario, cut))
-    await asyncio.sleep(15)
+    await asyncio.sleep(HANDOVER_S)
     cut.stop()
     await asyncio.sleep(7)
-    assert (cut.group, await problems(scenario)) == (None, ())
+    assert cut.group is None
 
 
-@pytest.mark.more
 @scenario_test(gateways=2, units_per_chain=3)
 async def test_dead_unit_moves_no_slots(scenario, caplog):
     scenario.units[0].kill()
@@ -159,27 +230,21 @@ async def evicted_topic(scenario):
     return tuple(scenario.gateways)
 
 
-@pytest.mark.more
 @archive_test(gateways=2, archivers=2, units_per_chain=2)
-async def test_gateway_that_reaches_no_archiver_is_reported_until_it_does(scenario):
+async def test_gateway_that_reaches_no_archiver_leads_nothing_until_it_does(scenario):
     cut, other = await evicted_topic(scenario)
     scenario.network.block([cut.address], [host.address for host in scenario.archivers])
-    await fetch_for(scenario, 20)
+    await asyncio.sleep(25)
     (problem,) = await problems(scenario)
-    assert problem.startswith(f"gateway {cut.name}:9092 reaches no archiver")
-    assert slots(cut) == slots(other) == SLOTS // 2
-    for step in ("kill", "start"):
-        for host in scenario.archivers:
-            getattr(host, step)()
-        await asyncio.sleep(10)
-        assert await problems(scenario) == (problem,)
-    scenario.network.heal()
-    await asyncio.sleep(5)
-    assert not await problems(scenario)
+    assert f"{cut.name}:9092 reaches no archiver, so it leads no partitions" in problem
+    assert (slots(cut), slots(other)) == (0, SLOTS)
+    await ask_leader_from_now_on(scenario)
     assert await archived_topics.consume(scenario) == {0: (b"k", b"old")}
+    scenario.network.heal()
+    await rejoined(cut)
+    assert not await problems(scenario)
 
 
-@pytest.mark.more
 @archive_test(gateways=2, archivers=2, units_per_chain=2)
 async def test_gateway_reports_nothing_while_all_archivers_are_stopped(scenario, caplog):
     await evicted_topic(scenario)

@@ -265,7 +265,9 @@ class KinesisHost:
         polls = [] if authenticator is None else [authenticator.access.run()]
 
         async def serve():
-            async with reporting(log, lambda: app.report(f"http://{self.name}", "1.0")):
+            async with reporting(
+                log, lambda: app.report(f"http://{self.name}", "1.0"), service.reachability.on_reply
+            ):
                 await service.run()
 
         work = serve(), *polls

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -116,6 +116,8 @@ class World:
         self.checks_timers = True
         """Whether a timer that a core failed to update ends the run. Off when counting work."""
         self.client_addresses: list[Address] = []
+        self.tcp_hosts: dict[str, Callable[[], Awaitable[str]]] = {}
+        """The function that answers `probe_tcp` for each gateway's host name."""
         self.fastest_replica_clock = 1.0
         self.clock_errors: dict[Address, float] = {}
         """The seconds by which the wall clocks of replicas and clients are ahead, by address."""
@@ -293,6 +295,11 @@ class World:
             native=module,
             key=key,
         )
+
+    async def probe_tcp(self, address: Address) -> str | None:
+        """Connect to a gateway. Return "", the error, or None if the host is unknown."""
+        accept = self.tcp_hosts.get(address.host)
+        return None if accept is None else await accept()
 
     def open_client(
         self,

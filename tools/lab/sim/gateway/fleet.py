@@ -19,7 +19,7 @@ _Machine = TypeVar("_Machine", bound=GatewayMachine)
 
 _RESTART_S = 0.5
 
-_WITHDRAWAL_S = 9.0
+_WITHDRAWAL_S = 12.0
 """About the time after which a gateway that cannot reach the units gives up its slots."""
 
 
@@ -114,7 +114,7 @@ class GatewayFleet(Generic[_Machine]):
         await self._block(rng, self._world.hosts)
 
     async def gateway_without_units(self, rng: random.Random) -> None:
-        """Cut a gateway off from the units. If that lasts, it withdraws, and rejoins later."""
+        """Cut a gateway off from the units. If that lasts, it loses its slots for a time."""
         await self._block(rng, self._world.units, rng.choice((0.0, _WITHDRAWAL_S)))
 
     async def connections_reset(self, rng: random.Random) -> None:

@@ -79,6 +79,7 @@ class GatewayHost(GatewayMachine):
             settings=self.settings,
             listeners=self.listeners,
         )
+        broker.reachability.probe_listener = world.probe_tcp
         self.on_broker(broker)
         sasl = SaslSettings(
             world.entropy, has_key=world.clients_key is not None, external=self.external_logins
@@ -90,7 +91,7 @@ class GatewayHost(GatewayMachine):
         self, client_id: str = "client", role: Role | None = Role.ADMIN, listener: int = 0
     ) -> SimConnection:
         """Connect to the listener with this index as `role`, or raise ConnectionRefusedError."""
-        if self.group is None or self.gateway is None or not self.serves:
+        if self.group is None or self.gateway is None or not self.serves or self.is_port_blocked:
             raise ConnectionRefusedError(self.name)
         accepted_on = self.gateway.broker.listeners[listener]
         protocol = self.group.run(self.gateway.connect, role, accepted_on, MECHANISMS)

@@ -14,6 +14,8 @@ from corfu.types import Address
 DELAY_S = 0.0001
 """One-way delay from a client to its gateway."""
 
+_CONNECT_TIMEOUT_S = 1.5
+
 
 class SimTransport(asyncio.Transport):
     """Simulated TCP connection to a gateway. A subclass implements `write`, for its protocol."""
@@ -86,7 +88,10 @@ class GatewayMachine(abc.ABC):
         self.address: Address | None = None
         """Address of the gateway's log client in the simulated network."""
         self.connections: dict[SimTransport, None] = {}
+        self.is_port_blocked = False
+        """Whether a firewall drops new connections to the gateway."""
         self._starts = 0
+        world.tcp_hosts[name] = self._accept_probe
 
     @property
     @abc.abstractmethod
@@ -109,6 +114,12 @@ class GatewayMachine(abc.ABC):
     @abc.abstractmethod
     def _forget_process(self) -> None:
         """Drop the state of a process that has ended."""
+
+    async def _accept_probe(self) -> str:
+        if self.is_port_blocked:
+            await asyncio.sleep(_CONNECT_TIMEOUT_S)
+            return "no reply"
+        return "" if self.serves else "Connection refused"
 
     def add_connection(self, client: SimTransport) -> None:
         """Register a connection, which closes when the process ends."""

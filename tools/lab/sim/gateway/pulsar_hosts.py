@@ -58,7 +58,7 @@ class PulsarHost(GatewayMachine):
 
     async def connect(self) -> PulsarTransport:
         """Open a connection and log in. Raises ConnectionError."""
-        if self.group is None or self._connections is None:
+        if self.group is None or self._connections is None or self.is_port_blocked:
             raise ConnectionRefusedError(self.name)
         client = PulsarTransport(self.group.run(self._connections.connect), self.group)
         self.add_connection(client)
@@ -85,7 +85,8 @@ class PulsarHost(GatewayMachine):
 
         self.service = await retry_until_available(log, open_service)
         self._connections = PulsarConnections(CommandDispatcher(self.service))
-        async with reporting(log, self._connections.report):
+        self.service.reachability.probe_listener = world.probe_tcp
+        async with reporting(log, self._connections.report, self.service.reachability.on_reply):
             await self.service.run()
 
     def _begin_stop(self) -> None:
