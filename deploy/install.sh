@@ -56,6 +56,10 @@ fi
 [ -x "$corfu/bin/corfu-storage" ] ||
     refuse "corfu-log is not installed in $corfu: run python3 -m venv $corfu && $corfu/bin/pip install WHEEL, where WHEEL is the file that 'make wheel' builds in a checkout"
 command -v systemctl > /dev/null || refuse "systemctl not found: start the servers with another service manager"
+# An older systemd ignores LoadCredential, and would start the services without their keys.
+version=$(systemctl --version | sed -n 's/^systemd \([0-9]*\).*/\1/p')
+[ "$KEYS${SOURCE_KEYS:-}" = false ] || [ "${version:-247}" -ge 247 ] ||
+    refuse "systemd $version cannot pass keys to a service: use systemd 247 or later, or Compose"
 [ ! -e services/corfu-gateway@.service ] || "$corfu/bin/python" -c 'import kio' 2> /dev/null ||
     refuse "a gateway needs the kafka extra: run $corfu/bin/pip install 'WHEEL[kafka]'"
 [ ! -e services/corfu-kinesis@.service ] || "$corfu/bin/python" -c 'import granian' 2> /dev/null ||
