@@ -23,14 +23,7 @@ OTHER_WRITERS = {
     "gateway/http_server.py": {"_private_file"},
     "tools/cli/main.py": {"_end"},
     # Options, scripts and markers, which the users of services and containers must read.
-    "tools/cli/deployment/apply_machines.py": {"_deliver"},
-    "tools/cli/deployment/deploy_archive.py": {"write_defaults"},
-    "tools/cli/deployment/deploy_machines.py": {
-        "_copy",
-        "_write_machines",
-        "write_compose_machine",
-        "write_systemd_machine",
-    },
+    "tools/cli/deployment/platform_machines.py": {"_write_local"},
 }
 """The functions that create files in another way. Those hold no records, keys or tokens."""
 

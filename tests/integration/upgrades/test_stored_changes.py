@@ -10,7 +10,7 @@ import pytest
 
 from corfu.runtime.known_replicas import REPLICAS_NAME, read_replicas
 from corfu.sequencer.state.directory import Kind
-from corfu.tools.cli.deployment.apply import _load_inventory
+from corfu.tools.cli.deployment.deploy_file import read_inventory
 from tests.integration.releases import disk_of, read_replica, unpacked
 from tests.integration.running import remove_journals, run_dev
 
@@ -37,7 +37,7 @@ def test_goals_commands_directory_rows_and_inventory_are_decoded(folder):
     names = {type(each).__name__ for each in commands}
     assert names >= {"AddReplica", "RemoveReplica", "LowerCopies", "PurgeStreams"}
 
-    inventory = _load_inventory(folder.parent)
+    inventory = read_inventory(folder.parent)
     assert inventory.last_ids == {"sequencer": 3, "storage": 3}
     assert [each.address for each in inventory.servers] == [
         f"{host}:{port}" for host in "abc" for port in (9700, 9710)

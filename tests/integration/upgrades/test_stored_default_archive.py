@@ -7,7 +7,7 @@ gateway has run in it.
 import pytest
 
 import corfu.sync
-from corfu.tools.cli.deployment.deploy_archive import read_defaults
+from corfu.tools.cli.deployment.deploy_file import read_defaults
 from tests.integration.gateways import read_topic
 from tests.integration.releases import on_free_ports, unpacked
 from tests.integration.running import DEADLINE_S, dev, json_of

@@ -10,7 +10,6 @@ from functools import partial
 from pathlib import Path
 
 import click
-import msgspec
 
 from corfu.errors import UsageError
 from corfu.keys import Role
@@ -21,25 +20,19 @@ from corfu.tools.cli.common.options import key_option, output_option, require_ro
 from corfu.tools.cli.common.runner import exit_on_sigterm
 from corfu.tools.cli.common.tables import numbered_steps
 
-from .apply_inventory import INVENTORY_VERSION, Inventory
-from .apply_kubernetes import MANIFESTS_FILE, KubernetesDeployment
-from .apply_machines import ComposeDeployment, SystemdDeployment
+from .apply_inventory import Inventory
 from .apply_plan import Step
-from .apply_runner import Applier, Deployment
-from .deploy_archive import read_defaults, with_defaults
-from .deploy_file import load_cluster_file, platform_option
-from .deploy_format import write_atomically
+from .apply_runner import Applier
+from .deploy_file import (
+    load_inventory,
+    open_deployment,
+    platform_of,
+    platform_option,
+    save_inventory,
+)
 from .deploy_plan import ClusterPlan, archive_warnings, zone_warnings
+from .programs import Access
 from .restart import ignore_option, rolling_restart, ssh_option, sudo_option
-from .restart_kubernetes import KubernetesPlatform
-from .restart_machines import ComposePlatform, SystemdPlatform
-
-INVENTORY_FILE = "servers.json"
-_PLATFORM_FILES = {
-    "systemd": "*/install.env",
-    "compose": "*/compose.yaml",
-    "kubernetes": MANIFESTS_FILE,
-}
 
 
 @click.command(
@@ -52,7 +45,8 @@ Examples:
 
 FILE is the edited cluster file. The command starts the new servers, changes the replicas, chains
 and copies, and then stops the servers that are no longer needed. It deletes no data folder.
-Existing servers keep their ids, ports and folders.
+Existing servers keep their ids, ports and folders. The generated files are overwritten, so keep
+your own changes in systemd drop-ins, compose.override.yaml or kustomization.yaml.
 
 systemd and Compose need ssh access to the machines, the package or the image on new machines, and
 an admin key if the cluster has keys. Kubernetes needs only kubectl, with the cluster's context
@@ -93,20 +87,19 @@ def apply(
 ) -> None:
     """Change a running cluster to match its edited cluster file."""
     folder = (folder or file.with_suffix("")).absolute()
-    how = _platform_of(folder, how)
-    add_defaults = partial(with_defaults, defaults=read_defaults(folder))
-    plan, placement = load_cluster_file(file, how, folder.name, add_defaults)
+    how = platform_of(folder, how)
+    deployment = open_deployment(file, how, folder, Access(wait_s, ssh, sudo))
+    plan, placement = deployment.plan, deployment.placement
+    if how != "kubernetes":
+        require_role(Role.ADMIN, "changing a cluster")
     for text in zone_warnings(placement) + archive_warnings(plan, placement):
         warn(text)
     in_use = CommandError(f"another corfu deploy apply is using {folder}", Status.LOCAL)
     with exit_on_sigterm(), contextlib.nullcontext() if dry_run else locked(folder, in_use):
         try:
-            deployment = _open_deployment(plan, how, folder, ssh, wait_s, sudo=sudo)
-            inventory = _load_inventory(folder) or deployment.first_inventory()
-            rolling = rolling_restart(deployment.platform, wait_s, ignore)
-            applier = Applier(
-                plan, deployment, inventory, rolling, partial(_save_inventory, folder)
-            )
+            inventory = load_inventory(deployment, folder)
+            rolling = rolling_restart(deployment, wait_s, ignore)
+            applier = Applier(deployment, inventory, rolling, partial(save_inventory, folder))
             steps = applier.steps()
         except UsageError as error:
             raise CommandError(f"{file}: {error}. Nothing was changed", Status.USAGE) from error
@@ -128,47 +121,6 @@ def apply(
     if not (dry_run and steps):
         click.echo(f"the cluster matches {file}")
         click.echo(f"export CORFU_CLUSTER={shlex.quote(str(result['cluster']))}")
-
-
-def _platform_of(folder: Path, required: str | None) -> str:
-    for how, pattern in _PLATFORM_FILES.items():
-        if required in (None, how) and any(folder.glob(pattern)):
-            return how
-    raise CommandError(
-        f"{folder} has no files for {required or 'any platform'}: give the folder that corfu "
-        "deploy init wrote with --folder",
-        Status.USAGE,
-    )
-
-
-def _open_deployment(
-    plan: ClusterPlan, how: str, folder: Path, ssh: Sequence[str], wait_s: int, *, sudo: bool
-) -> Deployment:
-    if how == "kubernetes":
-        platform = KubernetesPlatform(folder, plan.kubernetes.namespace, wait_s)
-        return KubernetesDeployment(plan, folder, platform)
-    require_role(Role.ADMIN, "changing a cluster")
-    hosts = plan.hosts_with("is_used")
-    if how == "systemd":
-        return SystemdDeployment(plan, folder, SystemdPlatform(hosts, "", ssh, wait_s, sudo=sudo))
-    return ComposeDeployment(plan, folder, ComposePlatform(hosts, "", ssh, wait_s, sudo=sudo))
-
-
-def _load_inventory(folder: Path) -> Inventory | None:
-    if not (file := folder / INVENTORY_FILE).exists():
-        return None
-    try:
-        inventory = msgspec.json.decode(file.read_bytes(), type=Inventory)
-    except msgspec.DecodeError as error:
-        raise CommandError(f"{file} is damaged: {error}", Status.LOCAL) from error
-    if inventory.version > INVENTORY_VERSION:
-        raise CommandError(f"a newer release has written {file}: use that release", Status.LOCAL)
-    return inventory
-
-
-def _save_inventory(folder: Path, inventory: Inventory) -> None:
-    text = json.dumps(msgspec.to_builtins(inventory), indent=2)
-    write_atomically(folder / INVENTORY_FILE, f"{text}\n")
 
 
 def _notes(plan: ClusterPlan, applier: Applier) -> Iterator[str]:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Iterator
+import re
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -13,7 +14,6 @@ from corfu.errors import UsageError
 
 from .apply_inventory import Inventory, Phase, Request, Server, match, was_removed, with_members
 from .apply_status import ClusterStatus, Member
-from .apply_text import option_value, options_text
 from .deploy_hosts import address_of
 from .deploy_machines import (
     Process,
@@ -23,12 +23,24 @@ from .deploy_machines import (
     unit_parents,
     unit_process,
 )
-from .deploy_plan import ClusterPlan
+from .deploy_plan import ClusterPlan, Placement
 from .deploy_settings import PORT_MAX
 from .rolling_restart import ROLES, SERVERS
 
 _UNIT_PORTS = 200
 """The ports that a machine's units may use: twice their limit, because all may be replaced."""
+
+
+def options_text(words: Iterable[str]) -> str:
+    """Return a server's options, without its cluster string."""
+    # Only a unit's --cluster is a generated option. On another server, it is an edit.
+    return re.sub(r" --sequencers \S+| --cluster \S+(?= --journal-mb)", "", " ".join(words))
+
+
+def option_value(options: str, name: str) -> str:
+    """Return the value of an option such as `--listen`, or an empty text."""
+    found = re.search(rf"(?:^| ){name}[ =](\S+)", options)
+    return found[1] if found else ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +87,19 @@ class MachineAssigner:
         servers, missing = match(sorted(inventory.servers, key=preference), requests, candidates)
         inventory = replace(inventory, servers=tuple(map(self._updated, servers)))
         for request in missing:
-            inventory = inventory.with_added(self._new_server(request, inventory, status))
+            is_unit = request.kind == "storage"
+            address = self._free_address(request, inventory, status) if is_unit else ""
+            inventory = inventory.with_added(self._new_server(request, inventory, address))
+        return inventory
+
+    def with_first_servers(self, inventory: Inventory, placement: Placement) -> Inventory:
+        """Add the servers of a new cluster, whose ids follow the order of the file."""
+        units = map(str, placement.units.values())
+        for request in self.requests():
+            address = next(units) if request.kind == "storage" else ""
+            server = self._new_server(request, inventory, address)
+            server = replace(server, phase=Phase.JOINED, cluster=placement.cluster)
+            inventory = inventory.with_added(server)
         return inventory
 
     def requests(self) -> Iterator[Request]:
@@ -144,21 +168,16 @@ class MachineAssigner:
         if server.is_leaving:
             return server
         server = replace(server, zone=self.plan.machines[server.host].zone)
-        if server.options is None:
-            return server
-        options = self._options(server)
-        # After an interruption, the machine may have either the old or the new options.
-        is_current = options == server.options and server.new_options is None
-        return server if is_current else replace(server, new_options=options)
+        return server if server.options is None else server.with_options(self._options(server))
 
-    def _new_server(self, request: Request, inventory: Inventory, status: ClusterStatus) -> Server:
+    def _new_server(self, request: Request, inventory: Inventory, address: str) -> Server:
+        """Return a server with the next id. Only a unit needs an `address`."""
         kind, host, disk = request
         assert host is not None
         name = f"{kind}-{1 if kind == 'backup' else inventory.next_id(kind)}"
         zone = self.plan.machines[host].zone
         server = Server(name if kind in ROLES else kind, host, zone=zone, phase=Phase.NEW)
         if kind == "storage":
-            address = self._free_address(host, inventory, status)
             server = replace(server, address=address, folder=f"{disk}/{name}")
         elif kind in SERVERS:
             server = replace(server, address=str(role_address(self.plan, host, kind)))
@@ -169,7 +188,9 @@ class MachineAssigner:
                     )
         return replace(server, options=self._options(server), folder=self._folder(server))
 
-    def _free_address(self, host: str, inventory: Inventory, status: ClusterStatus) -> str:
+    def _free_address(self, request: Request, inventory: Inventory, status: ClusterStatus) -> str:
+        host = request.place
+        assert host is not None
         taken = {each.address for each in inventory.servers}
         taken |= {each.address for each in status.units if each.up}
         taken |= {str(role_address(self.plan, host, role)) for role in ("sequencer", "archiver")}

@@ -16,8 +16,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from .apply_status import ClusterStatus, Member
+from .deploy_plan import ArchiveDefaults
 
-INVENTORY_VERSION = 1
+INVENTORY_VERSION = 2
+"""With version 1, the generated files were a part of the state."""
 MEMBER_ROLES = ("sequencer", "storage")
 
 
@@ -38,8 +40,8 @@ class Server(Struct, frozen=True, omit_defaults=True):
         host: Its machine, or its workload in Kubernetes.
         address: The address of a replica, a unit or an archiver.
         folder: Its data folder, if it has one on a machine.
-        options: Its generated options, without the cluster string. None in Kubernetes, and for a
-            server that an operator has set up.
+        options: Its generated options, without the cluster string, or in Kubernetes a digest of its
+            pod template. None for a server that an operator has set up.
         new_options: Changed options that are not yet in its files.
         cluster: The cluster string in its files.
         is_leaving: Whether the cluster file no longer has it.
@@ -76,17 +78,39 @@ class Server(Struct, frozen=True, omit_defaults=True):
         """Its role, or for a mirror its name."""
         return self.name if self.role == "mirror" else self.role
 
+    @property
+    def needs_files(self) -> bool:
+        """Whether it is about to start with options that its files do not have yet."""
+        return not self.is_leaving and (self.phase is Phase.NEW or self.new_options is not None)
+
+    def with_options(self, options: str) -> Server:
+        """Return the server with the options that the cluster file gives it."""
+        if self.options is None:
+            return replace(self, options=options)
+        # After an interruption, its files may have either the old or the new options.
+        is_current = options == self.options and self.new_options is None
+        return self if is_current else replace(self, new_options=options)
+
     def __str__(self) -> str:
         """Return its name and its host."""
         return f"{self.name} ({self.host})"
 
 
 class Inventory(Struct, frozen=True):
-    """The contents of `servers.json`. `last_ids` has the highest id that each role has used."""
+    """The contents of `servers.json`. All generated files follow from it and the cluster file.
+
+    Attributes:
+        last_ids: The highest id that each role has used.
+        fixed: The settings of the cluster file that can no longer be changed.
+    """
 
     bootstrap: str
     servers: tuple[Server, ...]
     last_ids: dict[str, int] = {}
+    platform: str = ""
+    defaults: ArchiveDefaults | None = None
+    fixed: dict[str, object] = {}
+    console_token: str = ""
     version: int = INVENTORY_VERSION
 
     def next_id(self, role: str) -> int:

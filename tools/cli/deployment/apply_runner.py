@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
@@ -16,7 +17,7 @@ from corfu.sequencer.state.model import decode_bootstrap
 from corfu.text.display import duration_text
 from corfu.tools.cli.common.failure import CommandError, Status
 
-from .apply_inventory import Inventory, Phase, Server, with_joined
+from .apply_inventory import INVENTORY_VERSION, Inventory, Phase, Server, with_joined
 from .apply_plan import (
     Action,
     Step,
@@ -27,8 +28,10 @@ from .apply_plan import (
     plan_steps,
     servers_after,
 )
+from .apply_services import remove_services
 from .apply_status import ClusterStatus
-from .deploy_plan import ClusterPlan
+from .deploy_plan import ClusterPlan, Placement
+from .deploy_restore import RestoreSource
 from .rolling_restart import Platform, RollingRestart, Service, in_restart_order
 
 _POLL_S = 0.5
@@ -38,19 +41,40 @@ _REFUSAL_S = 30
 _PROGRESS_S = 5
 
 
-class Deployment(Protocol):
-    """The files and the servers of a cluster. A method raises CommandError if it fails."""
+class Deployment(Platform, Protocol):
+    """The files and the servers of a cluster on one platform.
 
-    @property
-    def platform(self) -> Platform:
-        """The supervisor of the servers."""
+    It is made from a `ClusterPlan`, the deployment's folder and an `Access`, and raises UsageError
+    if the platform cannot run that plan. A method raises CommandError if it fails.
+    """
+
+    plan: ClusterPlan
+    placement: Placement
+    """The servers that the plan gives a new cluster."""
+    name: str
+    """The value of `--platform`."""
 
     @property
     def restarted_roles(self) -> Sequence[str]:
         """The roles that keep an old cluster string, even across a crash, until restarted."""
 
-    def first_inventory(self) -> Inventory:
-        """Return the servers that `corfu deploy init` has generated."""
+    def fixed_settings(self) -> dict[str, object]:
+        """Return the plan's settings that the platform cannot change later."""
+
+    def create(self, inventory: Inventory, source: RestoreSource | None) -> Inventory:
+        """Write the files of a new cluster. Return the inventory with its servers."""
+
+    def write(self, inventory: Inventory, cluster: str) -> None:
+        """Generate all files again. This starts and stops no server."""
+
+    def import_older(self, stored: Inventory | None) -> Inventory:
+        """Return the inventory of a folder of release 0.6, given the one that it may have."""
+
+    def check_older_files(self, inventory: Inventory) -> None:
+        """Raise UsageError if an operator has edited the files of release 0.6."""
+
+    def images(self) -> set[str]:
+        """Return the container images of the servers that `assign` has found."""
 
     def assign(self, inventory: Inventory, status: ClusterStatus) -> Inventory:
         """Mark the leaving servers and add the new ones. This changes no file and no server.
@@ -59,7 +83,7 @@ class Deployment(Protocol):
             UsageError: A change cannot be applied, or a new server lacks a key or a certificate.
         """
 
-    def install(self, inventory: Inventory, servers: Sequence[Server], cluster: str) -> None:
+    def deliver(self, inventory: Inventory, servers: Sequence[Server], cluster: str) -> None:
         """Write the files of some servers, and start the new ones. This may be repeated."""
 
     def stop(self, inventory: Inventory, servers: Sequence[Server]) -> None:
@@ -74,7 +98,6 @@ class Applier:
 
     def __init__(
         self,
-        plan: ClusterPlan,
         deployment: Deployment,
         inventory: Inventory,
         rolling: RollingRestart,
@@ -84,7 +107,11 @@ class Applier:
 
         `rolling` also provides the clock, the time limit and the progress report.
         """
-        self._plan = plan
+        self._plan = plan = deployment.plan
+        fixed = deployment.fixed_settings()
+        for name, value in inventory.fixed.items():
+            if fixed.get(name, value) != value:
+                raise UsageError(f"{name} cannot be changed: set {name} = {json.dumps(value)}")
         self._deployment = deployment
         self._rolling = rolling
         self._save = save
@@ -97,6 +124,14 @@ class Applier:
         self.inventory = deployment.assign(self.inventory, self.status)
         check_access(plan, self.inventory.servers, self.status)
         check_archive(plan, self.inventory.servers, self.status)
+        if (images := deployment.images()) and plan.image not in images:
+            raise UsageError(
+                f'image cannot be changed by this command: set image = "{min(images)}", or first '
+                "run corfu deploy restart --image"
+            )
+        if inventory.version < INVENTORY_VERSION:
+            deployment.check_older_files(self.inventory)
+        self.inventory = replace(self.inventory, fixed=fixed, version=INVENTORY_VERSION)
 
     def steps(self) -> list[Step]:
         """Return the predicted remaining steps."""
@@ -144,6 +179,7 @@ class Applier:
             self.status = rolling.wait(self._query)
             if self.inventory != before:
                 self._save(self.inventory)
+        self._deployment.write(self.inventory, max(each.cluster for each in self.inventory.servers))
         if exposures := rolling.exposures():
             text = f"the file is applied, but the cluster is degraded: {exposures[0]}"
             raise CommandError(text, Status.NO)
@@ -157,7 +193,7 @@ class Applier:
             if each.phase is Phase.NEW and each.name not in self._stored_names
             if each.role in LAST_ID_COUNTERS
         ]
-        if names and (done := self._deployment.platform.corfu("deploy", "reserve", *names)).status:
+        if names and (done := self._deployment.corfu("deploy", "reserve", *names)).status:
             text = f"cannot add {', '.join(names)}: {done.error}. Nothing was changed"
             raise CommandError(text, Status.NO)
 
@@ -179,12 +215,13 @@ class Applier:
             self.inventory = after
             self._save(after)
         if step.action is Action.INSTALL:
-            deployment.install(self.inventory, step.servers, step.cluster)
+            deployment.deliver(self.inventory, step.servers, step.cluster)
             new = (deployment.service_of(each) for each in step.servers if each.phase is Phase.NEW)
             for service in dict.fromkeys(new):
                 self._rolling.wait_until_started(service)
         elif step.action is Action.STOP:
             deployment.stop(self.inventory, step.servers)
+            remove_services(self._rolling, step.servers)
         elif step.action is Action.RESTART:
             self._restart(step.servers)
         elif not self._submit(step.command, may_retry=may_retry):
@@ -195,18 +232,24 @@ class Applier:
     def _submit(self, command: Sequence[str], *, may_retry: bool) -> bool:
         """Run a command. Return False if it has failed for a reason that may pass."""
         no_wait = () if tuple(command[:2]) == ("archive", "on") else ("--no-wait",)
-        done = self._deployment.platform.corfu(*command, *no_wait)
+        done = self._deployment.corfu(*command, *no_wait)
         if done.status and (done.status == Status.USAGE or not may_retry):
             raise CommandError(f"corfu {' '.join(command)} failed: {done.error}", Status.NO)
         return not done.status
 
     def _restart(self, servers: Sequence[Server]) -> None:
-        listed = {str(each): each for each in self._deployment.platform.services()}
+        listed = {str(each): each for each in self._deployment.services()}
         wanted = {str(self._deployment.service_of(each)) for each in servers}
         for name in sorted(wanted - listed.keys()):
             self._rolling.report(f"warning: found no started service for {name}, so it is skipped")
-        services = (each for name, each in listed.items() if name in wanted)
+        services = [each for name, each in listed.items() if name in wanted]
         rolling = self._rolling
+        for backup in [each for each in services if each.role == "backup"]:
+            # If its URL has changed, the cluster is degraded until the old one is removed.
+            self._deployment.restart(backup)
+            rolling.wait_until_started(backup)
+            remove_services(rolling, [each for each in servers if each.role == "backup"])
+            services.remove(backup)
         if any(each.role == "gateway" for each in servers):
             # A Kafka gateway that has changed to or from TLS is on standby until the last one has.
             rolling = dataclasses.replace(
@@ -215,7 +258,7 @@ class Applier:
         rolling.run(in_restart_order(services, self.status.leader), None)
 
     def _connect(self, replicas: Sequence[str]) -> None:
-        self._deployment.platform.cluster = ",".join(dict.fromkeys(replicas))
+        self._deployment.cluster = ",".join(dict.fromkeys(replicas))
 
     def _query(self) -> ClusterStatus:
         status = self._rolling.query(ClusterStatus, "status")

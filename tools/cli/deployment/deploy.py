@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import shutil
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 import click
@@ -20,14 +19,11 @@ from corfu.tools.cli.common.options import json_option, key_option, output_optio
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.local.formatting import ADMIN_KEY_FILE
 from corfu.tools.cli.local.restoring import RestoreEnd, requested_end, restore_options
-from corfu.types import ClusterId
 
 from .apply import apply
-from .deploy_archive import write_defaults
-from .deploy_file import load_cluster_file, platform_option
+from .deploy_file import create_deployment, open_deployment, platform_option
 from .deploy_format import EmptyFolder, format_server, remove_durably
-from .deploy_kubernetes import kubernetes_warnings, write_for_kubernetes
-from .deploy_machines import write_for_compose, write_for_systemd
+from .deploy_kubernetes import kubernetes_warnings
 from .deploy_plan import (
     ClusterPlan,
     Placement,
@@ -183,7 +179,8 @@ def init(
     """Validate a cluster file and write the files that each machine needs."""
     end = requested_end(restore_url, restore_end, skip_lost=skip_lost)
     folder = output or file.with_suffix("")
-    plan, placement = load_cluster_file(file, how, folder.name)
+    deployment = open_deployment(file, how, folder, None)
+    plan, placement = deployment.plan, deployment.placement
     for text in (
         zone_warnings(placement)
         + archive_warnings(plan, placement)
@@ -205,8 +202,7 @@ def init(
     if folder.exists():
         raise CommandError(f"{folder} already exists: nothing was written", Status.LOCAL)
     try:
-        cluster = _WRITERS[how](plan, placement, folder, source)
-        write_defaults(plan, folder)
+        cluster = create_deployment(deployment, folder, source)
         if source is not None:
             restore_store(source, cluster)
     except BaseException:
@@ -224,13 +220,6 @@ def _mirror_lines(plan: ClusterPlan, how: str) -> list[str]:
         hosts = "" if how == "kubernetes" else f" on {', '.join(plan.hosts_of(name))}"
         lines.append(f"mirror {name}{hosts}: {mirror.subject} from {mirror.source}")
     return lines
-
-
-_WRITERS: dict[str, Callable[..., ClusterId]] = {
-    "systemd": write_for_systemd,
-    "compose": write_for_compose,
-    "kubernetes": write_for_kubernetes,
-}
 
 
 @deploy.command(

@@ -1,6 +1,6 @@
 """The archivers and the keys that a deployment gets without naming them in its cluster file.
 
-`corfu deploy init` stores its choices in the deployment's folder. Neither a later edit of the
+`corfu deploy init` stores its choices in the deployment's inventory. Neither a later edit of the
 cluster file nor a newer release then changes what the file leaves out.
 """
 
@@ -8,16 +8,10 @@ from __future__ import annotations
 
 import re
 from decimal import Decimal
-from pathlib import Path
 
-import msgspec
 from msgspec.structs import replace
 
-from corfu.tools.cli.common.failure import CommandError, Status
-
 from .deploy_plan import ArchiveDefaults, ClusterPlan, Machine
-
-DEFAULTS_FILE = "defaults.json"
 
 
 def with_new_defaults(plan: ClusterPlan) -> ClusterPlan:
@@ -66,18 +60,3 @@ def _with_archiver(plan: ClusterPlan, machine: Machine) -> Machine:
 def _multiplied(quantity: str, factor: int) -> str:
     """Return a multiple of a Kubernetes quantity, such as "100Gi"."""
     return re.sub(r"^[\d.]+", lambda number: f"{Decimal(number[0]) * factor:f}", quantity)
-
-
-def write_defaults(plan: ClusterPlan, folder: Path) -> None:
-    """Store the defaults of a new deployment in its folder."""
-    (folder / DEFAULTS_FILE).write_bytes(msgspec.json.encode(plan.defaults) + b"\n")
-
-
-def read_defaults(folder: Path) -> ArchiveDefaults | None:
-    """Return a deployment's defaults; None if an older release has created it."""
-    if not (file := folder / DEFAULTS_FILE).exists():
-        return None
-    try:
-        return msgspec.json.decode(file.read_bytes(), type=ArchiveDefaults)
-    except msgspec.DecodeError as error:
-        raise CommandError(f"{file} is damaged: {error}", Status.LOCAL) from error

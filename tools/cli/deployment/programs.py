@@ -1,9 +1,10 @@
-"""Runs ssh, kubectl and corfu for a rolling restart."""
+"""Runs ssh, kubectl and corfu for the platforms."""
 
 from __future__ import annotations
 
 import subprocess
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from corfu.tools.cli.common.failure import CommandError, Status
 
@@ -12,6 +13,14 @@ from .rolling_restart import Output
 _ERROR_LINES = 3
 _GRACE_S = 60
 """Added to a time limit, so that a program with the same limit can report its own error."""
+
+
+class Access(NamedTuple):
+    """The time limit of each program, and how commands are run on a machine."""
+
+    limit_s: int = 0
+    ssh: Sequence[str] = ()
+    sudo: bool = False
 
 
 def run_program(argv: Sequence[str], limit_s: float, stdin: bytes = b"") -> Output:

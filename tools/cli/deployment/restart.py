@@ -7,7 +7,6 @@ import re
 import shlex
 import time
 from dataclasses import asdict
-from functools import partial
 from pathlib import Path
 
 import click
@@ -19,11 +18,10 @@ from corfu.tools.cli.common.options import key_option, output_option, require_ro
 from corfu.tools.cli.common.runner import exit_on_sigterm
 from corfu.tools.cli.common.tables import counted
 
-from .deploy_archive import read_defaults, with_defaults
-from .deploy_file import PLATFORMS, load_cluster_file, platform_option
+from .deploy_file import PLATFORMS, open_deployment, platform_option
 from .deploy_settings import IMAGE_PATTERN
-from .restart_kubernetes import KubernetesPlatform
-from .restart_machines import ComposePlatform, SystemdPlatform, parse_wheel
+from .platform_systemd import parse_wheel
+from .programs import Access
 from .rolling_restart import Platform, RollingRestart
 
 
@@ -98,7 +96,7 @@ failed. To roll back, give it the previous wheel or image. Run only one at a tim
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE")
 @platform_option(help="Restart the services of this platform.")
 # A comment in the Kubernetes manifests of release 0.6 tells the operator to use --for.
-@click.option("--for", "how", type=click.Choice(PLATFORMS), default=PLATFORMS[0], hidden=True)
+@click.option("--for", "how", type=click.Choice(list(PLATFORMS)), default="systemd", hidden=True)
 @click.option("--wheel", metavar="FILE[EXTRAS]", help="Install this wheel first (systemd).")
 @click.option("--image", metavar="IMAGE", help="Change to this image (Compose and Kubernetes).")
 @ssh_option
@@ -135,23 +133,16 @@ def restart(
     """Restart or upgrade a cluster, one server at a time."""
     _check_options(how, wheel, image)
     folder = (folder or file.with_suffix("")).absolute()
-    add_defaults = partial(with_defaults, defaults=read_defaults(folder))
-    plan, placement = load_cluster_file(file, how, folder.name, add_defaults)
-    platform: Platform
-    if how == "kubernetes":
-        platform = KubernetesPlatform(folder, plan.kubernetes.namespace, wait_s)
-    else:
+    platform = open_deployment(file, how, folder, Access(wait_s, ssh, sudo))
+    if how != "kubernetes":
         require_role(Role.ADMIN, "a rolling restart")
-        kind = SystemdPlatform if how == "systemd" else ComposePlatform
-        # CORFU_CLUSTER is not used, because it may name another cluster than these machines'.
-        platform = kind(plan.hosts_with("is_used"), placement.cluster, ssh, wait_s, sudo=sudo)
     rolling = rolling_restart(platform, wait_s, ignore)
     with exit_on_sigterm():
         services = rolling.plan(skip, wheel or image)
         if not dry_run:
             rolling.run(services, wheel or image)
             for problem in rolling.exposures():
-                if plan.tls:
+                if platform.plan.tls:
                     text = f"the services were restarted with their old options, and {problem}"
                     raise CommandError(text, Status.NO)
                 warn(f"the cluster is degraded: {problem}")

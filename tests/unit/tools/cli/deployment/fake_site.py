@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 from corfu.errors import UsageError
 from corfu.sequencer.state.server_ids import IDS_TAKEN
-from corfu.tools.cli.deployment import apply, restart, restart_kubernetes, restart_machines
+from corfu.tools.cli.deployment import apply, platform_kubernetes, platform_machines, restart
 from corfu.tools.cli.deployment.deploy import deploy
 from corfu.tools.cli.deployment.restart import rolling_restart
 from corfu.tools.cli.deployment.rolling_restart import ROLES, Output
@@ -38,6 +38,8 @@ class FakeCluster:
         self.running, self.units = {}, {}
         self.drained, self.departed_units, self.departed_archivers = set(), set(), set()
         self.commands = []
+        self.services = {}
+        """The state of each expected service, by its kind and name."""
         self.last_ids = {"sequencer": 0, "storage": 0}
         self.version, self.exposures = "0.7.0", []
         self.is_idle = True
@@ -72,7 +74,14 @@ class FakeCluster:
             del words[-2:]
         if "status" in words:
             return json.dumps(self._status())
-        if words[:2] == ["deploy", "reserve"]:
+        if words[:2] == ["service", "list"]:
+            rows = self.services.items()
+            return json.dumps(
+                [{"kind": k, "name": name, "state": state} for (k, name), state in rows]
+            )
+        if words[:2] == ["service", "remove"]:
+            assert self.services.pop(tuple(words[2:])) != "running"
+        elif words[:2] == ["deploy", "reserve"]:
             self.reserve(*words[2:])
         elif words[0] != "maintenance":
             assert self.goal is None
@@ -162,6 +171,7 @@ class FakeCluster:
             "epoch": 1,
             "problems": self.exposures,
             "exposures": self.exposures,
+            "findings": [{"code": "exposed", "severity": "degraded"} for _ in self.exposures],
             "sync": "always",
             "replicas": members("sequencer", self.replicas),
             "units": members("storage", self.units),
@@ -192,7 +202,7 @@ class FakeCluster:
 class Site:
     """A started deployment. With `interrupts`, Ctrl-C follows the first run of each change."""
 
-    def __init__(self, root, monkeypatch, text, how):
+    def __init__(self, root, monkeypatch, text, how, generate=generate):
         self.root = root
         self.how = how
         self.folder, printed = generate(root, text, how, "--json")
@@ -200,7 +210,7 @@ class Site:
         self.unreachable, self.changes = set(), set()
         self.interrupts = False
         self.time = 0
-        for module in (restart_machines, restart_kubernetes):
+        for module in (platform_machines, platform_kubernetes):
             monkeypatch.setattr(module, "run_program", self._run)
         for module in (apply, restart):
             monkeypatch.setattr(module, "rolling_restart", self._rolling_restart)
@@ -208,7 +218,7 @@ class Site:
             text = (self.folder / "kubernetes.yaml").read_text()
             bootstrap = list(yaml.load_all(text, LOADER))[1]["data"]["bootstrap.json"]
             self.cluster = FakeCluster(bootstrap, json.loads(printed))
-            self._kubectl(["apply", "--filename=-"], text)
+            self._apply(text)
             del self.objects["configmap/shop-first-start"]
         else:
             bootstrap = next(self.folder.glob("*/bootstrap.json")).read_text()
@@ -216,6 +226,7 @@ class Site:
             for machine in filter(Path.is_dir, self.folder.iterdir()):
                 shutil.copytree(machine, self.remote(machine.name))
                 self._up(machine.name, self.compose(machine.name)["services"])
+        self._report_services()
         for key in self.folder.rglob("cluster.key"):
             key.unlink()
 
@@ -259,12 +270,31 @@ class Site:
         except UsageError as error:
             return Output(2, "", str(error))
 
+    def _report_services(self):
+        """Send the heartbeats of the gateways, mirrors and backups."""
+        commands = [each["command"] for each in self.containers.values()]
+        for each in self.objects.values():
+            for id_ in range(1, 1 + each.get("spec", {}).get("replicas", 0)):
+                words = each["spec"]["template"]["spec"]["containers"][0]["command"]
+                pod = f"{each['metadata']['name']}-{id_}"
+                commands.append([word.replace("$(POD)", pod) for word in words])
+        services = self.cluster.services
+        services |= dict.fromkeys(services, "stopped")
+        for words in commands:
+            match words:
+                case ["corfu", "gateway", "kinesis", *_]:
+                    services["kinesis", "192.0.2.1:4567"] = "running"
+                case ["corfu", "gateway", kind, *_]:
+                    services[kind, words[words.index("--advertise") + 1]] = "running"
+                case ["corfu", "mirror" | "backup" as kind, _, name, *_]:
+                    services[kind, name] = "running"
+
     def _run_or_raise(self, argv, stdin):
         before = repr((self.cluster.commands, self.cluster.running))
         if argv[0] == sys.executable:
             text = self.cluster.corfu(*argv[3:])
         elif argv[0] == "kubectl":
-            text = self._kubectl(list(argv[2:]), stdin)
+            text = self._kubectl(list(argv[2:]))
         elif argv[1] in self.unreachable:
             return Output(255, "", "No route to host")
         elif argv[2].startswith("docker"):
@@ -272,7 +302,12 @@ class Site:
         else:
             (home := self.remote(argv[1]).parent).mkdir(exist_ok=True)
             text = subprocess.check_output(shlex.split(argv[2]), input=stdin, cwd=home).decode()
-        is_change = stdin or before != repr((self.cluster.commands, self.cluster.running))
+        self._report_services()
+        is_change = (
+            stdin
+            or argv[2] == "apply"
+            or before != repr((self.cluster.commands, self.cluster.running))
+        )
         if is_change and (*argv, len(stdin)) not in self.changes:
             self.changes.add((*argv, len(stdin)))
             if self.interrupts:
@@ -298,9 +333,13 @@ class Site:
                 return "".join(
                     f"{e} {e} running {file}\n" for at, e in self.containers if at == host
                 )
-            case ["inspect", _]:
-                return '[{"State": {"Status": "running", "StartedAt": "1"}}]'
-            case ["compose", _, "up", *names]:
+            case ["inspect", *names]:
+                state = {"Status": "running", "StartedAt": "1"}
+                configs = ({"Image": self.containers[host, e]["image"]} for e in names)
+                return json.dumps([{"State": state, "Config": each} for each in configs])
+            case ["compose", *arguments]:
+                names = arguments[arguments.index("up") + 1 :]
+                self.compose_files = arguments[: arguments.index("up")]
                 self._up(host, names)
             case ["stop", name]:
                 del self.containers[host, name]
@@ -322,15 +361,17 @@ class Site:
                     pods[pod] = f"{role}-{id_}", [word.replace("$(POD)", pod) for word in command]
         return pods
 
-    def _change_objects(self, verb, text):
+    def _apply(self, text):
         for each in yaml.load_all(text, LOADER):
-            reference = f"{each['kind'].lower()}/{each['metadata']['name']}"
-            self.objects.pop(reference, None)
-            if verb == "apply":
-                count = each.get("spec", {}).get("replicas")
-                status = dict.fromkeys(("replicas", "updatedReplicas", "readyReplicas"), count)
-                each["metadata"]["generation"] = status["observedGeneration"] = 1
-                self.objects[reference] = each | {"status": status}
+            each["metadata"]["generation"] = 1
+            self.objects[f"{each['kind'].lower()}/{each['metadata']['name']}"] = each
+        self._reconcile()
+
+    def _reconcile(self):
+        for each in self.objects.values():
+            count = each.get("spec", {}).get("replicas")
+            each["status"] = dict.fromkeys(("replicas", "updatedReplicas", "readyReplicas"), count)
+            each["status"]["observedGeneration"] = 1
         servers = dict(self._pods().values())
         assert len(servers) == len(self._pods())
         for name in self.cluster.running.keys() - servers.keys():
@@ -338,7 +379,7 @@ class Site:
         for each in servers.items():
             self.cluster.start(*each)
 
-    def _kubectl(self, words, stdin):
+    def _kubectl(self, words):
         status = {"containerStatuses": [{"name": "server", "started": True, "restartCount": 0}]}
         pods = {
             f"pod/{name}": {"kind": "Pod", "metadata": {"name": name, "uid": 1}, "status": status}
@@ -347,8 +388,8 @@ class Site:
         match words:
             case ["exec", _, _, "--", "corfu", *arguments]:
                 return self.cluster.corfu(*arguments)
-            case [verb, "--filename=-", *_]:
-                self._change_objects(verb, stdin)
+            case ["apply", source]:
+                self._apply(Path(source.removeprefix("--filename=")).read_text())
             case ["get", "pods", *_]:
                 return json.dumps({"items": list(pods.values())})
             case ["get", "statefulsets,deployments", *_]:
@@ -357,8 +398,15 @@ class Site:
             case ["get", reference, *_]:
                 found = (self.objects | pods).get(reference)
                 return json.dumps(found) if found else ""
-            case ["patch", reference, *_]:
-                assert reference in self.objects
+            case ["patch", reference, _, patch]:
+                spec = self.objects[reference]["spec"]
+                spec["replicas"] = json.loads(patch)["spec"].get("replicas", spec["replicas"])
+                self._reconcile()
+            case ["delete", *references, "--ignore-not-found"]:
+                for each in references:
+                    assert each in pods or not each.startswith("pod/")
+                    self.objects.pop(each, None)
+                self._reconcile()
             case _:
-                assert (words[0], words[1] in pods) == ("delete", True)
+                raise AssertionError(words)
         return ""

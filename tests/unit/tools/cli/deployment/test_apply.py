@@ -6,11 +6,7 @@ import re
 import pytest
 
 from corfu.tools.cli.common.options import warn
-from corfu.tools.cli.deployment import deploy
-from corfu.tools.cli.deployment.deploy_file import load_cluster_file
-from tests.unit.tools.cli.deployment import fake_site
 from tests.unit.tools.cli.deployment.fake_site import Site
-from tests.unit.tools.cli.deployment.generated_files import generate
 
 pytestmark = pytest.mark.more
 both_platforms = pytest.mark.parametrize("how", ["compose", "kubernetes"])
@@ -33,7 +29,7 @@ def three(top="", **more):
 
 @pytest.fixture
 def start(tmp_path, monkeypatch):
-    yield lambda text, how="compose": Site(tmp_path, monkeypatch, text, how)
+    yield lambda text, how="compose", *more: Site(tmp_path, monkeypatch, text, how, *more)
     warn.cache_clear()
 
 
@@ -103,7 +99,6 @@ def test_dry_run_changes_nothing_and_predicts_the_steps(start, how):
         ),
         ("compose", "data = '/srv'"),
         ("compose", "min_copies = 4"),
-        ("kubernetes", "journal_mb = 4"),
         ("kubernetes", "kubernetes.namespace = 'b'"),
         ("kubernetes", "kubernetes.disk = '1Gi'"),
         ("kubernetes", "kubernetes.storage_class = 'b'"),
@@ -131,6 +126,19 @@ def test_services_are_added_and_removed(start, how):
     assert "corfu gateway release" in site.apply(three())["notes"][-1]
     assert {*site.containers, *site.objects} == before
     assert not any("gateway-1:" in e.read_text() for e in site.remote("c").glob("*.yaml"))
+
+
+@both_platforms
+def test_cluster_no_longer_expects_the_services_that_were_taken_away(start, how):
+    site = start(three(SERVICE_SETTINGS, c=f"{SERVER}, {SERVICES}", d="gateway = true"), how)
+    site.interrupts, services = True, site.cluster.services
+    others = {("kafka", "by-hand:9092"): "stopped", ("mirror", "east2"): "stopped"}
+    services |= others
+    site.apply(three(SERVICE_SETTINGS.replace("/backup", "/new"), c=f"{SERVER}, {SERVICES}"))
+    assert {key for key in services if services[key] != "running"} == others.keys()
+    assert (len(services), services["backup", "s3://bucket/new"]) == (7, "running")
+    site.apply(three())
+    assert services == others
 
 
 def test_new_machine_gets_the_keys_of_the_others_and_no_local_copy_remains(start):
@@ -191,51 +199,34 @@ def test_paused_retention_prevents_only_the_command_that_would_resume_it(start):
     assert site.cluster.commands == []
 
 
-def test_edits_on_a_machine_are_kept_or_else_refused(start):
+@both_platforms
+def test_files_are_generated_again_whatever_has_happened_to_them(start, how):
+    site = start(three(), how)
+    site.apply(three())
+    files = {each: each.read_text() for each in site.folder.rglob("*.yaml")}
+    for number, file in enumerate(files):
+        file.write_text("{") if number else file.unlink()
+    assert site.apply(three())["steps"] == []
+    assert {each: each.read_text() for each in files} == files
+
+
+def test_override_file_is_used_as_soon_as_it_exists(start):
     site = start(three())
-    file = site.remote("a") / "compose.yaml"
-    added = "  agent:\n    environment: {CORFU_CLUSTER: 'other:1'}\nvolumes:\n  own: {}"
-    file.write_text(file.read_text().replace('"--cluster"', '"--edited", "--cluster"') + added)
-    assert "were edited" in refusal(site, three("journal_mb = 8"))
-    site.apply(three(a="replica = true, units = 2", d=SERVER, e=SERVER))
-    assert "--edited" in site.containers["a", "storage-1"]["command"]
-    assert site.compose("a")["services"]["agent"]["environment"] == {"CORFU_CLUSTER": "other:1"}
-    assert site.compose("a")["volumes"] == {"own": {}}
-
-
-def generate_with_names_of_0_6(*arguments):
-    folder, printed = generate(*arguments)
-    for file in folder.rglob("*.yaml"):
-        text = file.read_text().replace('"--cluster"', '"--sequencers"')
-        text = re.sub(r'(archive"?, "?)start', r"\1serve", text)
-        file.write_text(text.replace('"mirror", "start"', '"mirror", "run"'))
-    return folder, printed
+    (override := site.remote("c") / "compose.override.yaml").write_text("services: {}")
+    site.apply(three("journal_mb = 8"))
+    assert site.compose_files[1:] == [f"--file={override}"]
 
 
 @both_platforms
-def test_files_of_release_0_6_need_no_change_and_get_new_replicas(start, how, monkeypatch):
-    monkeypatch.setattr(fake_site, "generate", generate_with_names_of_0_6)
-    mirror = f"{SERVER}, mirrors = ['east']"
-    settings = 'mirrors.east = {from = "east:9700", streams = ["a"]}'
-    site = start(three(settings, a=mirror), how)
-    file = (
-        site.remote("a") / "compose.yaml" if how == "compose" else site.folder / "kubernetes.yaml"
-    )
-    before = file.read_text()
-    assert all(re.search(each, before) for each in ('"--sequencers"', r'serve"?, ', '"run"'))
-    result = site.attempt(three(settings, a=mirror))
-    assert (result.exit_code, file.read_text(), site.cluster.commands) == (0, before, [])
-    assert "keeps options" not in result.output
-    cluster = site.apply(three(settings, a=mirror, d=SERVER, e=SERVER))["cluster"]
-    assert {*re.findall(r'"--sequencers"[-,\s]+"(.*?)"', file.read_text())} == {cluster}
+def test_folder_without_its_inventory_is_refused(start, how):
+    site = start(three(), how)
+    (site.folder / "servers.json").unlink()
+    assert "servers.json is missing" in refusal(site, three())
 
 
-def test_unit_of_release_0_6_gets_new_options(start, monkeypatch):
-    monkeypatch.setattr(fake_site, "generate", generate_with_names_of_0_6)
-    site = start(three())
-    cluster = site.apply(three("journal_mb = 8"))["cluster"]
-    command = site.containers["a", "storage-1"]["command"]
-    assert command[-5:] == ["--cluster", cluster, "--journal-mb", "8", "--open"]
+def test_changed_template_restarts_only_its_pods(start):
+    steps = start(three(), "kubernetes").apply(three("journal_mb = 8"))["steps"]
+    assert {each.partition("-")[0] for each in steps[-1]["servers"]} == {"sequencer", "storage"}
 
 
 def test_changed_options_restart_only_their_servers(start):
@@ -258,21 +249,6 @@ def test_archivers_follow_the_machines_with_units(start, how):
     assert len(archivers(site)) == 6
     site.apply(three())
     assert archivers(site) == ["archiver-1", "archiver-2", "archiver-3"]
-
-
-@both_platforms
-def test_older_deployment_gets_archivers_only_on_request(start, how, monkeypatch):
-    with monkeypatch.context() as older:
-        older.setattr(deploy, "write_defaults", lambda *_: None)
-        older.setattr(deploy, "load_cluster_file", lambda *a: load_cluster_file(*a, lambda p: p))
-        site = start(three(), how)
-    site.cluster.is_idle = False
-    assert site.apply(three())["steps"] == []
-    site.apply(three(d="units = 1"))
-    assert archivers(site) == []
-    result = site.apply(three("archive = true", d="units = 1"))
-    assert [each["servers"] for each in result["steps"]] == [archivers(site)]
-    assert (len(archivers(site)), "corfu archive on" in result["notes"][0]) == (4, True)
 
 
 def test_removed_disk_takes_its_own_unit_and_its_id_is_not_reused(start):
@@ -329,22 +305,11 @@ def test_silent_unit_stops_the_plan_before_any_goal(start):
     assert site.cluster.commands == []
 
 
-def test_inventory_of_version_1_is_read_and_a_newer_one_is_refused(start):
-    site = start(described("copies = 1", a=SERVER))
-    site.cluster.start("storage-7", ["--listen", "a:9711"])
-    site.cluster.drained.add(7)
-    unit = {"name": "storage-7", "host": "a", "address": "a:9711", "is_drained_by_step": True}
-    stored = {
-        "bootstrap": (site.folder / "a" / "bootstrap.json").read_text(),
-        "servers": [{"name": "sequencer-1", "host": "a", "address": "a:9700"}, unit],
-        "last_ids": {"sequencer": 1, "storage": 20},
-    }
-    text = described("copies = 1", a="replica = true, units = 3")
-    (site.folder / "servers.json").write_text(json.dumps(stored | {"version": 1}))
-    steps = site.apply(text, "--dry-run")["steps"]
-    assert [each["servers"][0] for each in steps[:2]] == ["storage-21", "storage-7"]
-    (site.folder / "servers.json").write_text(json.dumps(stored | {"version": 2}))
-    assert "a newer release" in str(site.attempt(text).exception)
+def test_inventory_of_a_newer_release_is_refused(start):
+    site = start(three())
+    file = site.folder / "servers.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"version": 3}))
+    assert "a newer release" in str(site.attempt(three()).exception)
 
 
 @pytest.mark.parametrize(("how", "taken"), [("compose", 4), ("kubernetes", 1001)])
@@ -378,9 +343,8 @@ def test_servers_that_the_cluster_has_dropped_are_drained_and_retired(start, how
 @pytest.mark.parametrize("address", ["10.0.0.7:9710", "[fd00::7]:9710"])
 def test_workload_of_a_unit_that_the_folder_lacks_is_found(start, address):
     site = start(three(), "kubernetes")
-    manifests = (site.folder / "kubernetes.yaml").read_text()
+    inventory = (site.folder / "servers.json").read_text()
     site.apply(three(d="units = 1"))
-    (site.folder / "kubernetes.yaml").write_text(manifests)
-    (site.folder / "servers.json").unlink()
+    (site.folder / "servers.json").write_text(inventory)
     site.cluster.units[1001] = address
     assert "storage-1001 (shop-spare-n1001)" in str(site.apply(three(), "--dry-run")["steps"])

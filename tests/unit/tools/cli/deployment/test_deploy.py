@@ -16,10 +16,10 @@ from corfu.sequencer import server as sequencer
 from corfu.sequencer.state.model import decode_bootstrap
 from corfu.storage_units import server as storage
 from corfu.tools.cli.deployment.deploy import init
-from corfu.tools.cli.deployment.deploy_kubernetes import pods, write_for_kubernetes
-from corfu.tools.cli.deployment.deploy_machines import write_for_compose, write_for_systemd
+from corfu.tools.cli.deployment.deploy_kubernetes import pods
 from corfu.tools.cli.deployment.deploy_plan import parse_plan, place, zone_warnings
 from corfu.tools.cli.gateways.gateway import kafka
+from tests.unit.tools.cli.deployment.generated_files import write_plan
 
 THREE = """
 chains = 2
@@ -105,7 +105,7 @@ def started(command):
 def test_compose_files_start_what_the_plan_places(tmp_path):
     plan = parse_plan(FULL)
     placement = place(plan)
-    write_for_compose(plan, placement, tmp_path / "clicks")
+    write_plan(plan, "compose", tmp_path / "clicks")
     found, folders = {}, {}
     for file in (tmp_path / "clicks").glob("*/compose.yaml"):
         services = yaml.safe_load(file.read_text())["services"]
@@ -130,7 +130,7 @@ def test_compose_files_start_what_the_plan_places(tmp_path):
 
 def test_systemd_folders_have_the_ports_zones_and_data_folders_but_no_journals(tmp_path):
     plan, folder = parse_plan(FULL), tmp_path / "clicks"
-    write_for_systemd(plan, place(plan), folder)
+    write_plan(plan, "systemd", folder)
     assert sum(path.stat().st_size for path in folder.rglob("*") if path.is_file()) < 100_000
 
     def options(host, name):
@@ -150,7 +150,7 @@ def test_systemd_folders_have_the_ports_zones_and_data_folders_but_no_journals(t
 
 def test_named_machine_of_an_ipv6_cluster_listens_on_ipv6(tmp_path):
     plan = parse_plan(THREE.replace("10.0.0.", "FD00:0::"))
-    write_for_systemd(plan, place(plan), tmp_path / "clicks")
+    write_plan(plan, "systemd", tmp_path / "clicks")
     options = (tmp_path / "clicks/seq-3.example/etc/storage-6.env").read_text()
     assert "--listen [::]:9710 --advertise seq-3.example:9710 --cluster [fd00::1]:" in options
 
@@ -172,7 +172,7 @@ def test_init_says_to_delete_every_copy_of_the_cluster_key(tmp_path, how):
 def manifests(tmp_path_factory):
     folder = tmp_path_factory.mktemp("pods") / "clicks"
     plan = parse_plan(THREE + '[kubernetes]\nnamespace = "logs"\nstorage_class = "fast"\n')
-    write_for_kubernetes(plan, pods(plan, "clicks"), folder)
+    write_plan(plan, "kubernetes", folder)
     return list(yaml.safe_load_all((folder / "kubernetes.yaml").read_text()))
 
 
@@ -187,7 +187,7 @@ def test_compose_gives_servers_the_cluster_key_or_none(tmp_path, monkeypatch, ke
         parse_plan(f"keys = {keys}\ncopies = 1\njournal_mb = 4\n{machine}"),
         tmp_path / "log",
     )
-    write_for_compose(plan, place(plan), folder)
+    write_plan(plan, "compose", folder)
     compose = yaml.safe_load((folder / "10.0.0.1" / "compose.yaml").read_text())
     service = compose["services"]["storage-1"]
     assert service["environment"]["CREDENTIALS_DIRECTORY"] == "/run/secrets"
@@ -201,19 +201,23 @@ def test_compose_gives_servers_the_cluster_key_or_none(tmp_path, monkeypatch, ke
 
 def test_pods_of_a_cluster_with_keys_wait_for_a_secret_that_is_in_no_manifest(tmp_path):
     plan, folder = parse_plan("keys = true" + THREE), tmp_path / "clicks"
-    write_for_kubernetes(plan, pods(plan, "clicks"), folder)
+    write_plan(plan, "kubernetes", folder)
     text = (folder / "kubernetes.yaml").read_text()
     assert "corfu-key-" not in text
     assert find_key(folder / "admin.key").cluster.hex() in text
-    assert text.count("secretName: clicks-key, optional: false") == 4
-    assert text.count("format, --require-keys,") == 4
+    sets = of_kind(yaml.safe_load_all(text), "StatefulSet").values()
+    assert len(sets) == 4
+    for pod in (each["spec"]["template"]["spec"] for each in sets):
+        secret = {"secretName": "clicks-key", "optional": False, "defaultMode": 0o440}
+        assert pod["volumes"][0]["secret"] == secret
+        assert "--require-keys" in pod["initContainers"][0]["command"]
 
 
 @pytest.fixture(scope="module")
 def zoned_manifests(tmp_path_factory):
     folder = tmp_path_factory.mktemp("pods") / "clicks"
     plan = parse_plan(FULL)
-    write_for_kubernetes(plan, pods(plan, "clicks"), folder)
+    write_plan(plan, "kubernetes", folder)
     return list(yaml.safe_load_all((folder / "kubernetes.yaml").read_text()))
 
 
@@ -247,7 +251,6 @@ def test_units_run_in_the_zone_that_they_report_and_never_share_an_id(zoned_mani
         "clicks-chain-0-z3": ("c", 2, 1),
         "clicks-chain-0-z2": ("b", 3, 1),
         "clicks-spare-z1": ("a", 101, 1),
-        "clicks-spare-z2": ("b", 201, 0),
         "clicks-spare-z3": ("c", 301, 1),
     }
 
@@ -280,9 +283,12 @@ def test_pods_of_a_chain_are_apart_and_stop_one_at_a_time(manifests):
         assert [term["labelSelector"]["matchLabels"] for term in required] == (
             [] if name == "clicks-spare" else [each["spec"]["selector"]["matchLabels"]]
         )
-        budget = of_kind(manifests, "PodDisruptionBudget")["clicks"]["spec"]
-        assert budget["maxUnavailable"] == 1
-        assert budget["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
+        labels = pod["metadata"]["labels"].items()
+        budgets = (each["spec"] for each in of_kind(manifests, "PodDisruptionBudget").values())
+        (budget,) = (each for each in budgets if each["selector"]["matchLabels"].items() <= labels)
+        assert budget["selector"] == each["spec"]["selector"]
+        assert budget["maxUnavailable"] == ("100%" if name == "clicks-spare" else 1)
+        assert ("lifecycle" in pod["spec"]["containers"][0]) == ("sequencer" not in name)
 
 
 def test_cluster_name_must_be_valid_for_kubernetes():

@@ -7,14 +7,12 @@ import pytest
 import yaml
 
 from corfu.tools.cli.common.options import warn
-from corfu.tools.cli.deployment import deploy
 from corfu.tools.cli.deployment.deploy_archive import with_new_defaults
-from corfu.tools.cli.deployment.deploy_file import PLATFORMS, load_cluster_file
-from corfu.tools.cli.deployment.deploy_kubernetes import with_access
+from corfu.tools.cli.deployment.deploy_file import PLATFORMS
 from corfu.tools.cli.deployment.deploy_plan import TLS_ROLES, parse_plan
 from corfu.tools.cli.deployment.deploy_toml import PlanError
 from tests.unit.tools.cli.deployment.fake_site import LOADER, Site
-from tests.unit.tools.cli.deployment.generated_files import generate
+from tests.unit.tools.cli.deployment.generated_files import generate, generate_with_last_release
 
 pytestmark = pytest.mark.rule("closed-by-default")
 both_platforms = pytest.mark.parametrize("how", ["compose", "kubernetes"])
@@ -47,9 +45,7 @@ def test_services_have_keys_and_tls_unless_declined(tmp_path, how, settings, has
     folder, _ = generate(tmp_path, settings + MACHINES, how)
     files = [*folder.rglob("*.yaml"), *folder.glob("*/etc/*.env")]
     text = "".join(each.read_text() for each in files)
-    # Kubernetes also has an empty set of spares.
-    spares = how == "kubernetes" and not has_keys
-    found = text.count("--open") - spares, text.count("--plaintext"), text.count("--tls-cert")
+    found = text.count("--open"), text.count("--plaintext"), text.count("--tls-cert")
     assert (found, (folder / "admin.key").exists()) == (counts, has_keys)
 
 
@@ -88,17 +84,10 @@ def test_older_deployment_ignores_no_tls_setting(settings, remedy):
 
 @pytest.fixture
 def older(tmp_path, monkeypatch):
-    """Start a deployment without the options and the defaults of this release."""
-
-    def start(settings, how):
-        with monkeypatch.context() as patch:
-            patch.setattr(deploy, "write_defaults", lambda *_: None)
-            patch.setattr(
-                deploy, "load_cluster_file", lambda *a: load_cluster_file(*a, lambda p: p)
-            )
-            return Site(tmp_path, monkeypatch, settings + MACHINES, how)
-
-    yield start
+    """Start a deployment that the last release has generated."""
+    yield lambda settings, how: Site(
+        tmp_path, monkeypatch, settings + MACHINES, how, generate_with_last_release
+    )
     warn.cache_clear()
 
 
@@ -142,6 +131,7 @@ def test_deployment_with_keys_must_choose_and_then_gets_tls(older, how):
     site = older("keys = true", how)
     for name in ("gateway", "console"):
         (site.folder / f"{name}.key").write_text("key")
+    site.objects["secret/shop-console-key"] = {"kind": "Secret"}
     assert "Set tls = true" in refusal(site, "keys = true")
     site.apply(f"keys = true\ntls = false\npulsar_tls = true{MACHINES}")
     assert sum("--plaintext" in each for each in commands(site)) == 3
@@ -161,31 +151,14 @@ def test_deployment_with_keys_must_choose_and_then_gets_tls(older, how):
 
 
 @pytest.mark.more
-def test_kubernetes_refuses_tls_false_until_the_manifests_have_no_certificate(
-    tmp_path, monkeypatch
-):
-    site = Site(tmp_path, monkeypatch, MACHINES, "kubernetes")
-    assert "has TLS" in refusal(site, "tls = false")
-    file = site.folder / "kubernetes.yaml"
-    file.write_text(re.sub(r", --tls-(cert|key), /[\w/.]+", "", file.read_text()))
+@both_platforms
+def test_tls_false_removes_the_certificates(tmp_path, monkeypatch, how):
+    site = Site(tmp_path, monkeypatch, MACHINES, how)
+    for name in ("gateway", "console"):
+        (site.folder / f"{name}.key").write_text("key")
     site.apply(f"tls = false{MACHINES}")
     assert sum("--plaintext" in each for each in commands(site)) == 4
-    assert "HTTPS" not in json.dumps(site.objects)
-
-
-def test_manifests_lose_open_once_the_cluster_has_keys(tmp_path):
-    text = (
-        generate(tmp_path, f"keys = false{MACHINES}", "kubernetes")[0] / "kubernetes.yaml"
-    ).read_text()
-    workloads = [each for each in text.split("---\n") if "--open" in each]
-    assert len(workloads) >= LISTENING
-    for each in workloads:
-        (pod, before) = (
-            yaml.load(e, LOADER)["spec"]["template"]["spec"]
-            for e in (with_access(each, "", "a"), each)
-        )
-        before["containers"][0]["command"].remove("--open")
-        assert pod == before
+    assert not re.search("HTTPS|--tls", json.dumps([site.objects, *site.containers.values()]))
 
 
 def normalized(workload):

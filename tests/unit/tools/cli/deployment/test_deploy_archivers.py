@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from corfu.tools.cli.deployment.deploy_machines import check_for_systemd
 from corfu.tools.cli.deployment.deploy_plan import archive_warnings, parse_plan, place
 from corfu.tools.cli.deployment.deploy_toml import PlanError
+from corfu.tools.cli.deployment.platform_systemd import _check_folders
 from corfu.tools.cli.lifecycle.archive import archive
 from corfu.tools.cli.lifecycle.archive_start import start
 from tests.unit.tools.cli.deployment.generated_files import ROOT, generate, service_command
@@ -79,7 +79,7 @@ def test_compose_reads_credentials_from_a_file_that_is_generated_empty(tmp_path,
     assert archiver["volumes"] == ["/mnt/large/archiver-2:/data"]
     assert "/mnt/large/archiver-2:/owned/archiver-2" in services["owner"]["volumes"]
     assert services["owner"]["depends_on"] == {}
-    credentials = (folder / "big.example" / archiver["env_file"][0]).stat()
+    credentials = (folder / "big.example" / archiver["env_file"][0]["path"]).stat()
     assert (credentials.st_size, credentials.st_mode & 0o777) == (0, 0o600)
     assert not any("hunter2" in each.read_text() for each in folder.rglob("*") if each.is_file())
 
@@ -149,7 +149,8 @@ def test_default_archiver_avoids_the_units_ports_and_the_system_disk(tmp_path):
 
 def test_default_volumes_hold_as_much_as_the_chains(tmp_path):
     folder, _ = generate(tmp_path, UNLISTED + '[kubernetes]\ndisk = "1.5Ti"', "kubernetes")
-    spec = list(yaml.safe_load_all((folder / "kubernetes.yaml").read_text()))[-1]["spec"]
+    objects = yaml.safe_load_all((folder / "kubernetes.yaml").read_text())
+    *_, spec = (each["spec"] for each in objects if each["metadata"]["name"] == "shop-archiver")
     assert spec["volumeClaimTemplates"][0]["spec"]["resources"]["requests"] == {"storage": "3.0Ti"}
     assert spec["template"]["spec"]["topologySpreadConstraints"][0]["maxSkew"] == 1
 
@@ -177,7 +178,7 @@ def test_fewer_archivers_than_copies_cause_a_warning_unless_there_is_a_store():
 )
 def test_invalid_archiver_settings_are_refused(text, error):
     with pytest.raises(PlanError, match=error) as raised:
-        check_for_systemd(parse_plan(text))
+        _check_folders(parse_plan(text))
     assert "hunter2" not in str(raised.value)
 
 

@@ -6,9 +6,9 @@ import pytest
 from click.testing import CliRunner
 
 from corfu.tools.cli.common.failure import CommandError
-from corfu.tools.cli.deployment.deploy_machines import with_image
 from corfu.tools.cli.deployment.restart import restart
 from corfu.tools.cli.deployment.rolling_restart import Output, RollingRestart, Service
+from corfu.tools.cli.deployment.yaml_files import with_image
 
 REPLICAS = "sequencer-2", "sequencer-3", "sequencer-1"
 FOREVER = float("inf")

@@ -23,8 +23,7 @@ from corfu.sequencer.state.retention import RecordTailSample, samples_of
 from corfu.text.display import exact_time_text
 from corfu.text.position_json import time_text
 from corfu.tools.backup.directory import adapt_to_new_cluster, drop_keys, gateway_era, merge_later
-from corfu.tools.cli.deployment.deploy import _WRITERS
-from corfu.tools.cli.deployment.deploy_file import load_cluster_file
+from corfu.tools.cli.deployment.deploy_file import create_deployment, open_deployment
 from corfu.tools.cli.deployment.deploy_restore import RestoreSource, restore_in
 from corfu.tools.cli.local.restoring import parse_end
 
@@ -111,7 +110,7 @@ def test_position_within_an_entry_is_refused_with_both_neighbours():
 
 def written(tmp_path: Path, how: str) -> Path:
     (file := tmp_path / "new.toml").write_text(PLAN)
-    _WRITERS[how](*load_cluster_file(file, how, "new"), tmp_path / "new", SOURCE)
+    create_deployment(open_deployment(file, how, tmp_path / "new", None), tmp_path / "new", SOURCE)
     return tmp_path / "new"
 
 
@@ -123,7 +122,7 @@ def test_machine_gets_the_restore_and_its_credentials_when_it_formats(tmp_path, 
         assert "RESTORE_S3=true" in (machine / "install.env").read_text()
     else:
         services = yaml.safe_load((machine / "compose.yaml").read_text())["services"]
-        assert services["format-storage-1"]["env_file"] == ["./s3.env"]
+        assert services["format-storage-1"]["env_file"] == [{"path": "./s3.env", "format": "raw"}]
         assert "env_file" not in services["storage-1"]
 
 

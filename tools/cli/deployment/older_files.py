@@ -1,0 +1,122 @@
+"""The import of a deployment whose files release 0.6, or an earlier one, has generated. No I/O.
+
+Those releases kept an operator's edits in the generated files, which are now written again from the
+cluster file and the inventory. The first `corfu deploy apply` therefore compares them, and refuses
+to continue while they have edits. No other code reads generated files.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+
+import yaml
+
+from corfu.errors import UsageError
+
+from .apply_assignment import option_value, options_text
+from .apply_inventory import Server
+from .rolling_restart import ROLES, SERVERS
+from .yaml_files import Document
+
+OVERWRITTEN = "corfu deploy apply overwrites this file"
+"""A part of each generated file's header, which older files lack."""
+
+_LISTED_MAX = 30
+
+_NOT_EDITS = re.compile(
+    r"[-+] .*("
+    # Upgrades and changes of the cluster set these.
+    r"\.image =|CORFU_CLUSTER|spec\.replicas ="
+    # A deployment chooses its keys and TLS in the same run.
+    r"|= --(open|plaintext|plaintext-tokens)$|\.scheme =|\.optional = False$|\.tls\."
+    r"|-console\..*\.optional = True$"
+    # Only a first start restores a backup.
+    r"|format.*\.(envFrom|env_file)"
+    r"|\.terminationGracePeriodSeconds = 30$|\.env_file.* = (\./s3\.env|raw)$)"
+    # The newer files have these in addition.
+    r"|\+ .*(= --tls-|\.pem$|\.lifecycle\.|Probe\.failureThreshold = 3$|Seconds = 900$|Strategy\.)"
+)
+
+
+def load_documents(text: str, name: str) -> list[Document]:
+    """Return the objects of a YAML file. Raises UsageError if it has anything else."""
+    try:
+        documents = list(filter(None, yaml.safe_load_all(text)))
+    except yaml.YAMLError as error:
+        raise UsageError(f"{name} is not valid YAML: {error}") from error
+    if not documents or not all(isinstance(each, dict) for each in documents):
+        raise UsageError(f"{name} is missing or damaged: restore it from a copy")
+    return documents
+
+
+def variables_of(text: str) -> Document:
+    """Return the variables of an environment file, each as a list of words."""
+    found = re.findall(r"^\s*(\w+)=(.*)", text, re.MULTILINE)
+    return {name: value.strip("'\"").split() for name, value in found}
+
+
+def machine_server(name: str, host: str, folder: str, words: Iterable[str]) -> Server:
+    """Return the server that a machine starts with these options."""
+    options = options_text(words)
+    address = option_value(options, "--advertise") or option_value(options, "--listen")
+    address = address if name.partition("-")[0] in SERVERS else ""
+    return Server(name, host, address, folder, option_value(options, "--zone") or None, options)
+
+
+def compose_servers(host: str, file: Document) -> Iterator[Server]:
+    """Yield the servers in a machine's Compose file."""
+    for name, service in file["services"].items():
+        if name.partition("-")[0] in ROLES:
+            words, volumes = service["command"], service.get("volumes", ())
+            folder = next((e.removesuffix(":/data") for e in volumes if e.endswith(":/data")), "")
+            first = words.index("/data") + 1 if folder else 2 if "console" in name else 3
+            yield machine_server(name, host, folder, words[first:])
+
+
+def kubernetes_servers(cluster_name: str, objects: Iterable[Document]) -> Iterator[Server]:
+    """Yield the name, the workload, the zone and the cluster string of each pod's server."""
+    for each in objects:
+        workload, spec = each["metadata"]["name"], each.get("spec", {})
+        name = workload.removeprefix(f"{cluster_name}-")
+        role = re.sub(r"^(chain|spare)$", "storage", name.partition("-")[0])
+        if "template" not in spec or role not in ROLES or name == workload:
+            continue
+        zone = spec["selector"]["matchLabels"].get("corfu-log/zone")
+        containers = spec["template"]["spec"]["containers"]
+        variables = {e["name"]: e.get("value") for one in containers for e in one.get("env", ())}
+        first = spec.get("ordinals", {}).get("start", 1)
+        for id_ in range(first, first + spec["replicas"]):
+            own = name if role == "mirror" else f"{role}-{id_}"
+            yield Server(own, workload, zone=zone, cluster=variables["CORFU_CLUSTER"])
+
+
+def refuse_edits(found: Document, generated: Document, remedy: str) -> None:
+    """Raise UsageError if the contents of files differ from those that would replace them."""
+    old, new = ({*_settings(each, "")} for each in (found, generated))
+    lines = [f"- {each}" for each in old - new] + [f"+ {each}" for each in new - old]
+    edits = sorted((e for e in lines if not _NOT_EDITS.match(e)), key=lambda each: each[2:])
+    if edits:
+        more = [f"and {len(edits) - _LISTED_MAX} more"] if len(edits) > _LISTED_MAX else []
+        listed = "".join(f"  {each}\n" for each in edits[:_LISTED_MAX] + more)
+        raise UsageError(
+            f"the generated files would lose (-) or gain (+) these settings:\n{listed}Move your "
+            f"edits into {remedy}, and undo them in those files. If the cluster file causes a "
+            "difference, first apply it without that change"
+        )
+
+
+def _settings(value: object, path: str) -> Iterator[str]:
+    """Yield a line for each value. The order of a list is ignored."""
+    if isinstance(value, dict):
+        for key, each in value.items():
+            yield from _settings(each, f"{path}.{key}" if path else key)
+    elif isinstance(value, list) and path.endswith((".command", ".CORFU_OPTIONS")):
+        text = re.sub(r"^(corfu \w+) (serve|run)\b", r"\1 start", options_text(map(str, value)))
+        yield from (f"{path} = {each}" for each in re.split(r" (?=--)", text))
+    elif isinstance(value, list):
+        for each in value:
+            is_named = isinstance(each, dict) and "name" in each
+            yield from _settings(each, f"{path}.{each['name']}" if is_named else path)
+    else:
+        yield f"{path} = {value}"
