@@ -14,8 +14,11 @@ from .parts import ROOT, matches
 
 CLUSTERS = ("tests/integration/*", "tests/kafka/*", "tests/kinesis/*", "tests/pulsar/*")
 
-ALONE = ("tests/integration/upgrades/test_upgrade_under_load.py",)
-"""These tests start 30 processes each."""
+ALONE = (
+    "tests/integration/deployment/test_kubernetes_drain.py",
+    "tests/integration/upgrades/test_upgrade_under_load.py",
+)
+"""These tests start 20 to 30 processes each."""
 
 PYTEST = "-m pytest -q -rfEs --dist loadgroup --file-times --durations=10 --no-integration-skips"
 MARKERS = "(more or sized) and not long"
@@ -52,7 +55,7 @@ def _pytest(files, *, workers, **variables):
     variables |= {
         "CORFU_TESTS": "middle",
         "KINESALITE": TOOLS / "node_modules" / "kinesalite",
-        "PATH": f"{os.environ['PATH']}{os.pathsep}{TOOLS / 'aws' / 'bin'}",
+        "PATH": f"{TOOLS}/kubernetes/bin:{os.environ['PATH']}:{TOOLS}/aws/bin",
     }
     argv = [sys.executable, *PYTEST.split(), f"-n{workers}", "-m", MARKERS, *files]
     return subprocess.call(argv, cwd=ROOT, env=os.environ | variables) == pytest.ExitCode.OK

@@ -1,6 +1,7 @@
 """Kubernetes' real API server and controllers, on emulated machines with an IPv6 network.
 
-In place of the kubelet, a thread runs each pod's commands and probes on a machine of its own.
+In place of the kubelet, a thread runs each pod's commands, hooks and probes on its own machine.
+Volumes can move between nodes. A pod stays ready until a test calls `probe_again`.
 """
 
 import base64
@@ -17,23 +18,34 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.integration.releases import old_prefix
 from tests.integration.running import DEADLINE_S, background, eventually
 
 needs_kubernetes = pytest.mark.skipif(
-    not all(map(shutil.which, ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl"))),
-    reason="needs etcd, kubernetes-server and kubernetes-client, as from conda-forge",
+    not all(
+        map(
+            shutil.which,
+            ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubectl"),
+        )
+    ),
+    reason="needs etcd, kubernetes-server and kubernetes-client: see .ci/test-tools",
 )
 
 BROKEN_IMAGE = "corfu-log:broken"
-"""Pods with this image never start. All other images stand for this checkout."""
+"""Pods with this image never start."""
+OLD_IMAGE = "corfu-log:old"
+"""The last release. All other images stand for this checkout."""
 
 _CONTROL_PLANE = (
     "etcd --unsafe-no-fsync",
     "kube-apiserver --etcd-servers=http://127.0.0.1:2379 --cert-dir=. --token-auth-file=tokens "
     "--advertise-address=fd00::1 --service-cluster-ip-range=fd01::/112 --service-account-issuer=a "
-    "--service-account-key-file=signing.pem --service-account-signing-key-file=signing.pem",
+    "--service-account-key-file=signing.pem --service-account-signing-key-file=signing.pem "
+    "--disable-admission-plugins=TaintNodesByCondition",
     "kube-controller-manager --kubeconfig=config --leader-elect=false --secure-port=0 "
-    "--controllers=statefulset,disruption,serviceaccount,deployment,replicaset",
+    "--controllers=statefulset,disruption,serviceaccount,deployment,replicaset,"
+    "persistentvolume-binder",
+    "kube-scheduler --kubeconfig=config --leader-elect=false --secure-port=0",
 )
 _CONFIG = """{apiVersion: v1, kind: Config, current-context: a,
 clusters: [{name: a, cluster: {server: "https://[::1]:6443", insecure-skip-tls-verify: true}}],
@@ -52,7 +64,49 @@ class Kubernetes:
     def __init__(self, folder, nodes):
         self.folder, self.nodes = folder, nodes
         self.deleted, self.down_max = [], 0
-        self._running = {}
+        self._running, self._stopping = {}, {}
+
+    def add_nodes(self, zones):
+        """Add a node in each of these zones, and enough volumes."""
+        room = {"cpu": "16", "memory": "64Gi", "pods": "110"}
+        ready = {
+            "capacity": room,
+            "allocatable": room,
+            "conditions": [{"type": "Ready", "status": "True"}],
+        }
+        items = []
+        for number, zone in enumerate(zones, 1):
+            labels = {
+                "kubernetes.io/hostname": f"node{number}",
+                "topology.kubernetes.io/zone": zone,
+            }
+            metadata = {"name": f"node{number}", "labels": labels}
+            items.append({"kind": "Node", "metadata": metadata, "status": ready})
+        volume = {
+            "capacity": {"storage": "10Ti"},
+            "accessModes": ["ReadWriteOnce"],
+            "hostPath": {"path": "/unused"},
+        }
+        items += [
+            {"kind": "PersistentVolume", "metadata": {"name": f"disk{number}"}, "spec": volume}
+            for number in range(20)
+        ]
+        listed = {
+            "apiVersion": "v1",
+            "kind": "List",
+            "items": [{"apiVersion": "v1"} | e for e in items],
+        }
+        (self.folder / "nodes.json").write_text(json.dumps(listed))
+        self.kubectl("create", "-f", self.folder / "nodes.json")
+
+    def is_running(self, pod):
+        return pod in self._running and self._running[pod].poll() is None
+
+    def probe_again(self):
+        """Let the pods become unready, unless their next probe succeeds."""
+        for name in self.objects("pods"):
+            patch = json.dumps({"status": {"conditions": [{"type": "Ready", "status": "False"}]}})
+            self.kubectl("patch", "pod", name, "--subresource=status", "-p", patch)
 
     def kubectl(self, *arguments):
         argv = self.folder / "kubectl", *map(str, arguments)
@@ -70,24 +124,40 @@ class Kubernetes:
     def run_pods(self, stop):
         while not stop.wait(1):
             pods = self.objects("pods")
-            for name, (uid, process) in list(self._running.items()):
-                if name not in pods or pods[name]["metadata"]["uid"] != uid:
-                    self._node(name).signal("TERM", name)
-                    process.wait(DEADLINE_S)
-                    self.deleted.append(name)
-                    del self._running[name]
+            for name, pod in pods.items():
+                if "deletionTimestamp" in pod["metadata"]:
+                    self._stop(name, pod)
             waiting = [each for each in pods.values() if "containerStatuses" not in each["status"]]
             down = sum(e in ("sequencer", "storage", "archiver") for e in _components(waiting))
             self.down_max = max(self.down_max, down)
             # All servers are formatted before the first one starts, as in a simultaneous start.
             with ThreadPoolExecutor() as pool:
                 for name, command in filter(None, list(pool.map(self._prepare, waiting))):
-                    self._start(name, pods[name]["metadata"]["uid"], command)
-            for name in self._running:
+                    self._start(name, pods[name], command)
+            for name in self._running.keys() - self._stopping.keys():
                 self._probe(name, pods[name])
 
+    def _hook(self, name, pod, hook):
+        hooks = pod["spec"]["containers"][0].get("lifecycle", {})
+        command = hooks[hook]["exec"]["command"] if hook in hooks else ["true"]
+        with (self.folder / f"{name}.log").open("a") as log:
+            return subprocess.Popen(self.in_pod(name, *command), stdout=log, stderr=log)
+
+    def _stop(self, name, pod):
+        """Run a deleted pod's hook, and once that has ended, stop the pod and remove it."""
+        if name in self._running:
+            if name not in self._stopping:
+                self._stopping[name] = self._hook(name, pod, "preStop")
+            if self._stopping[name].poll() is None:
+                return
+            self._node(name).signal("TERM", name)
+            self._running[name].wait(DEADLINE_S)
+            del self._running[name], self._stopping[name]
+        self.deleted.append(name)
+        self.kubectl("delete", "pod", name, "--force", "--grace-period=0", "--wait=false")
+
     def close(self):
-        for _, process in self._running.values():
+        for process in (*self._running.values(), *self._stopping.values()):
             process.kill()
             process.wait()
 
@@ -101,7 +171,8 @@ class Kubernetes:
         """Write a new pod's files and run its init containers. Return its name and command."""
         name, spec = pod["metadata"]["name"], pod["spec"]
         (container,) = spec["containers"]
-        if name in self._running or container["image"] == BROKEN_IMAGE:
+        is_scheduled = "nodeName" in spec and "deletionTimestamp" not in pod["metadata"]
+        if name in self._running or container["image"] == BROKEN_IMAGE or not is_scheduled:
             return None
         node, files = self._node(name), self.folder / name
         maps, secrets = self.objects("configmaps"), self.objects("secrets")
@@ -111,16 +182,18 @@ class Kubernetes:
                 for file, text in maps[source["name"]]["data"].items():
                     (files / file).write_text(text)
             elif (source := volume.get("secret")) and volume["name"] == "key":
-                if source["secretName"] not in secrets:
+                if source["secretName"] not in secrets and not source["optional"]:
                     return None
-                for file, text in secrets[source["secretName"]]["data"].items():
+                for file, text in secrets.get(source["secretName"], {}).get("data", {}).items():
                     (files / file).touch(0o600)
                     (files / file).write_bytes(base64.b64decode(text))
         env = {each["name"]: each.get("value", name) for each in container["env"]}
         env |= {"ID": name.rpartition("-")[2], "CREDENTIALS_DIRECTORY": str(files)}
+        env["NODE"] = spec["nodeName"]
         env["CORFU_FIRST_START_UNTIL"] = maps["clicks-first-start"]["data"]["until"]
         env["PATH"] = f"{os.path.dirname(sys.executable)}:{os.defpath}"
-        enter = node.enter("env", "-i", *map("=".join, env.items()))
+        release = old_prefix() if container["image"] == OLD_IMAGE else ()
+        enter = node.enter("env", "-i", *map("=".join, env.items()), *release)
         (self.folder / "pod" / name).write_text(f'exec {shlex.join(enter)} "$@"')
 
         def expanded(command):
@@ -131,16 +204,17 @@ class Kubernetes:
             subprocess.run(self.in_pod(name, *expanded(each["command"])), check=True)
         return name, expanded(container["command"])
 
-    def _start(self, name, uid, command):
+    def _start(self, name, pod, command):
         noted = "sh", "-c", f'echo $$ > /run/corfu-{name}.pid; exec "$@"', "sh", *command
         with (self.folder / f"{name}.log").open("a") as log:
             process = subprocess.Popen(self.in_pod(name, *noted), stdout=log, stderr=log)
-        self._running[name] = uid, process
+        self._running[name] = process
+        assert self._hook(name, pod, "postStart").wait(DEADLINE_S) == 0
 
     def _probe(self, name, pod):
         """Mark a pod as started, and then as ready, when its probes first succeed."""
         (container,), status = pod["spec"]["containers"], pod["status"]
-        if status.get("conditions"):
+        if is_ready(pod):
             return
         has_started = "containerStatuses" in status
         probe = container["readinessProbe" if has_started else "livenessProbe"]
@@ -163,12 +237,17 @@ class Kubernetes:
         subprocess.run([self.folder / "kubectl", *argv], stdout=subprocess.DEVNULL)
 
 
+def is_ready(pod):
+    conditions = pod["status"].get("conditions", ())
+    return any((each["type"], each["status"]) == ("Ready", "True") for each in conditions)
+
+
 def _components(pods):
     return [each["metadata"]["labels"].get("app.kubernetes.io/component") for each in pods]
 
 
 @contextlib.contextmanager
-def kubernetes(folder, control, nodes):
+def kubernetes(folder, control, nodes, zones="abc"):
     """Run the control plane on one machine. `nodes` has the machine for each pod's DNS name."""
     (folder / "pod").mkdir(parents=True)
     (folder / "config").write_text(_CONFIG)
@@ -190,6 +269,7 @@ def kubernetes(folder, control, nodes):
             argv = "nsenter", "-n", "-t", control.pid, program, *options
             log, env = folder / f"{program}.log", {"PATH": os.environ["PATH"]}
             stack.enter_context(background(argv, log, cwd=folder, env=env))
+        made.add_nodes(zones)
         stop = threading.Event()
         stack.callback(made.close)
         stack.callback(stack.enter_context(ThreadPoolExecutor()).submit(made.run_pods, stop).result)

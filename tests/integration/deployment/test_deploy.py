@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -204,6 +205,34 @@ def test_install_formats_once_and_refuses_a_folder_that_has_disappeared(tmp_path
     assert done.stdout.count("sequencer-1 is formatted already") == 2
     assert "a spare with a new incarnation" in done.stdout
     assert done.stdout.endswith("# edited\n")
+
+
+@needs_unshare
+@pytest.mark.more
+def test_install_refuses_a_systemd_that_would_ignore_the_keys(tmp_path: Path) -> None:
+    description = tmp_path / "clicks.toml"
+    description.write_text(f'copies = 1\n[machines]\n"{NETWORK}1" = {{replica = true, units = 1}}')
+    assert corfu("deploy", "init", str(description)).returncode == 0
+    script = f"""
+        echo 'echo "systemd 246 (246.6-1)"; exit' > tools/systemctl
+        sh clicks/{NETWORK}1/install.sh || ls /var/lib
+    """
+    done = install_in_private_mounts(tmp_path, script)
+    assert (done.stdout, "use systemd 247 or later" in done.stderr) == ("", True)
+
+
+@pytest.mark.more
+@pytest.mark.skipif(not shutil.which("docker-compose"), reason="needs Compose: see .ci/test-tools")
+def test_compose_accepts_the_generated_file_and_expands_nothing_in_a_secret(tmp_path: Path) -> None:
+    description = tmp_path / "clicks.toml"
+    roles = "replica = true, units = 1, gateway = true, console = true"
+    description.write_text(f"copies = 1\n[machines]\na = {{{roles}}}")
+    assert corfu("deploy", "init", str(description), "--platform=compose").returncode == 0
+    (tmp_path / "clicks/a/s3.env").write_text("AWS_SECRET_ACCESS_KEY=ab$cd#ef\n")
+    argv = "docker-compose", "config", "--format=json"
+    services = json.loads(subprocess.check_output(argv, cwd=tmp_path / "clicks/a"))["services"]
+    # The output is a Compose file again, in which $$ stands for $.
+    assert services["archiver-1"]["environment"]["AWS_SECRET_ACCESS_KEY"] == "ab$$cd#ef"
 
 
 @needs_unshare

@@ -6,7 +6,12 @@ import subprocess
 
 import pytest
 
-from tests.integration.deployment.kubernetes import BROKEN_IMAGE, kubernetes, needs_kubernetes
+from tests.integration.deployment.kubernetes import (
+    BROKEN_IMAGE,
+    is_ready,
+    kubernetes,
+    needs_kubernetes,
+)
 from tests.integration.deployments import ROLLOUT_CLIENT, appending, restart_runbook
 from tests.integration.machines import machines
 from tests.integration.running import environment, eventually, output_of, program_output, succeeded
@@ -44,9 +49,7 @@ def generate(folder, name, text):
 
 def wait_until_ready(cluster, count):
     def ready():
-        return [
-            name for name, e in cluster.objects("pods").items() if e["status"].get("conditions")
-        ]
+        return [name for name, each in cluster.objects("pods").items() if is_ready(each)]
 
     eventually(ready, lambda names: len(names) == count, STEP_S_MAX)
 
@@ -61,7 +64,7 @@ def start(cluster, folder):
         program_output(None, *cluster.in_pod(REPLICA, "corfu", *words.split()))
 
     text = (folder / "kubernetes.yaml").read_text()
-    (folder / "old.yaml").write_text(re.sub(r"  updateStrategy: .*\n", "", text))
+    (folder / "old.yaml").write_text(re.sub(r"  updateStrategy:\n(    .*\n)+", "", text))
     cluster.kubectl("apply", "-f", folder / "old.yaml")
     eventually(lambda: len(cluster.objects("pods")) == 9)
     add_key("clicks-key", folder / "cluster.key")
