@@ -164,7 +164,9 @@ def servers_after(
         if step.action is Action.COMMAND:
             return replace(server, is_drained_by_step=step.drains)
         is_new = server.phase is Phase.NEW
-        is_outdated = server.new_options is not None or server.role in restarted
+        is_outdated = server.new_options is not None or bool(
+            server.options and server.role in restarted
+        )
         return replace(
             server,
             options=server.new_options or server.options,

@@ -106,42 +106,13 @@ consoles (console = true) and a backup (backup = true) are optional. Every machi
 an archiver, unless you choose the machines with archiver = true or archiver = false.
 
 \b
-Other settings, above [machines]:
+Common settings, above [machines]; docs/reference/cluster-file.md has all:
   keys = false          # anyone who can reach the cluster can read and delete its data
   tls = false           # gateways and consoles send records and credentials unencrypted
-  sync = "os"           # acknowledge entries without waiting for the disk
-  min_copies = 2        # the fewest units with which a chain accepts appends
-  journal_mb = 32       # size of a unit's journal files
-  together = true       # units of a chain may share a machine
-  image = "corfu-log"   # the container image
-  archive = false       # no archivers, and so no compaction or retention by stream
-  archive_store = "s3://bucket/prefix"         # in place of the archivers' folders
-  backup_store = "s3://bucket/backup"          # or a folder; you can also set backup_keep = "7d"
-  ipv6 = true           # the hosts' names, or the pods, have IPv6 addresses
-Above [machines], or for one machine:
-  replica_port = 9700   # UDP
-  unit_port = 9710      # UDP; a machine's further units use 9711 and up
-  gateway_port = 9092   # TCP
-  kinesis_port = 4567   # TCP
-  pulsar_port = 6650    # TCP, and pulsar_http_port = 8080 for the admin API
-  archiver_port = 9900  # UDP
-  console_port = 9780   # TCP
   data = "/srv/corfu"   # holds a data folder for each server
-For one machine:
-  unit_data = ["/mnt/disk1", "/mnt/disk2"]     # in place of data, one for each unit
-  archiver_data = "/mnt/large"                 # in place of data, for the archiver
-  gateway_advertise = "kafka1.example:9092"    # if clients use another address
-  mirrors = ["east"]                           # runs the mirrors of these sections:
-  [mirrors.east]        # after [machines]; you can also set groups, prefix and from_keys
-  from = "10.1.0.1:9700"
-  streams = ["carts", "stock"]
-For logins by OAuth token or certificate, with the options of corfu gateway kafka:
-  [logins]              # after [machines]
-  oauth_jwks = "https://id.example.com/jwks"
-  oauth_issuer = "https://id.example.com"
-  oauth_audience = "corfu"
-  tls_login_ca = true   # you provide login-ca.pem
-  passwords = false
+  image = "corfu-log"   # the container image
+  archive_store = "s3://bucket/prefix"         # in place of the archivers' folders
+  backup_store = "s3://bucket/backup"          # or a folder
 
 \b
 Then copy each folder to its machine. These commands format its data folders and start it:
@@ -149,9 +120,6 @@ Then copy each folder to its machine. These commands format its data folders and
   compose     docker compose up --detach    with the image that deploy/Dockerfile builds
 For Kubernetes, only the numbers of servers and the zones in [machines] matter:
   kubectl apply -f cluster/kubernetes.yaml
-  [kubernetes]          # in the file, after [machines]
-  namespace = "default"
-  disk = "100Gi"        # per unit; you can also set archiver_disk and storage_class
 """
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE")

@@ -110,7 +110,7 @@ class Compose(Machines):
         if source or any(each.role in ("archiver", "backup") for each in processes):
             files[S3_ENVIRONMENT_FILE] = ""
         files["60-corfu.conf"] = packaged("sysctl.d/60-corfu.conf")
-        return files | {_FILE: yaml_text(_HEADER, [project])}
+        return files | {self._file_name(host): yaml_text(_HEADER, [project])}
 
     def _service(self, process: Process) -> Document:
         role, data = process.role, ["/data"] if process.has_folder else []
@@ -152,15 +152,17 @@ class Compose(Machines):
     def check_older_files(self, inventory: Inventory) -> None:
         """See `Deployment`."""
         found, generated = {}, {}
-        for host in filter(self._projects.__contains__, self._hosts):
-            path = self._projects[host][0]
+        for host in sorted(_generated_hosts(inventory).intersection(self._hosts)):
+            path = self._files(host)[0]
             if re.search(r"(?m)^\w+=[\"']|\$\$", self._read_secret(host, S3_ENVIRONMENT_FILE)):
                 raise UsageError(
                     f"the values of {S3_ENVIRONMENT_FILE} on {host} will be used as they are "
                     "written: remove their quotes, and write $ in place of $$"
                 )
             old, *_ = load_documents(self._read(host, path), f"{path} on {host}")
-            new, *_ = load_documents(self._files_of(host, inventory, "CLUSTER")[_FILE], _FILE)
+            new, *_ = load_documents(
+                self._files_of(host, inventory, "CLUSTER")[self._file_name(host)], path
+            )
             changing = [e.name for e in inventory.servers if e.is_leaving or e.phase is Phase.NEW]
             for project in (old, new):
                 for name in ("owner", *changing, *(f"format-{each}" for each in changing)):
@@ -182,16 +184,28 @@ class Compose(Machines):
             for each in self._inspect(host, *(id_ for id_, *_ in self._containers(host).values()))
         }
 
+    def _check(self, server: Server, inventory: Inventory) -> None:
+        super()._check(server, inventory)
+        host, path = server.host, self._files(server.host)[0]
+        is_in_use = host in self._projects and host not in _generated_hosts(inventory)
+        if is_in_use and (text := self._read(host, path)) and OVERWRITTEN not in text:
+            raise UsageError(f"{path} on {host} was not generated: rename it to {_OVERRIDE_FILE}")
+
+    def _files(self, host: str) -> list[str]:
+        """Return the paths of a machine's Compose files, beginning with the generated one."""
+        files = [e for e in self._projects.get(host, ()) if not e.endswith(f"/{_OVERRIDE_FILE}")]
+        return files or [f"{REMOTE_FOLDER}/{_FILE}"]
+
+    def _file_name(self, host: str) -> str:
+        return posixpath.basename(self._files(host)[0])
+
     def _machine_folder(self, host: str) -> str:
-        files = self._projects.get(host)
-        return posixpath.dirname(files[0]) if files else REMOTE_FOLDER
+        return posixpath.dirname(self._files(host)[0])
 
     def _up(self, host: str, action: str, *arguments: str) -> None:
         """Run `docker compose up` with the generated file, and with the operator's overrides."""
-        folder = self._machine_folder(host)
-        files = [f"{folder}/{_FILE}", *self._projects.get(host, ())[1:]]
-        if (override := f"{folder}/{_OVERRIDE_FILE}") not in files and self._read(host, override):
-            files.append(override)
+        override = f"{self._machine_folder(host)}/{_OVERRIDE_FILE}"
+        files = self._files(host) + ([override] if self._read(host, override) else [])
         compose = "docker", "compose", *(f"--file={each}" for each in files)
         self._run(host, action, *compose, "up", "--detach", *arguments)
 
@@ -226,9 +240,9 @@ class Compose(Machines):
         fetch = 'docker image inspect "$0" > /dev/null 2>&1 || docker pull --quiet "$0"'
         for host in self._projects:
             self._run(host, f"get the image {release}", "sh", "-c", fetch, release)
-        for host, (file, *_) in self._projects.items():
-            text = with_image(self._read(host, file), release)
-            self._upload(host, self._machine_folder(host), {_FILE: text})
+        for host in self._projects:
+            text = with_image(self._read(host, self._files(host)[0]), release)
+            self._upload(host, self._machine_folder(host), {self._file_name(host): text})
 
     def restart(self, service: Service) -> None:
         """Replace a container, which also applies the changes to its Compose files."""
@@ -258,3 +272,8 @@ class Compose(Machines):
         columns = " ".join("{{" + each + "}}" for each in fields)
         text = self._run(host, "list the containers", "docker", "ps", *filters, "--format", columns)
         return {name: rest for name, *rest in (line.split(" ", 3) for line in text.splitlines())}
+
+
+def _generated_hosts(inventory: Inventory) -> set[str]:
+    """Return the hosts that already have a generated Compose file."""
+    return {each.host for each in inventory.servers if each.options and each.phase is not Phase.NEW}

@@ -130,7 +130,7 @@ class Machines(abc.ABC):
 
     def write(self, inventory: Inventory, cluster: str) -> None:
         """See `Deployment`."""
-        for host in self._hosts:
+        for host in dict.fromkeys(each.host for each in inventory.servers if each.options):
             self._deliver_files(host, inventory, (), cluster)
 
     def _files_of(

@@ -5,40 +5,18 @@ import re
 
 import pytest
 
-from corfu.tools.cli.common.options import warn
-from tests.unit.tools.cli.deployment.fake_site import Site
+from tests.unit.tools.cli.deployment.cluster_files import (
+    SERVER,
+    SERVICE_SETTINGS,
+    SERVICES,
+    archivers,
+    both_platforms,
+    described,
+    refusal,
+    three,
+)
 
 pytestmark = pytest.mark.more
-both_platforms = pytest.mark.parametrize("how", ["compose", "kubernetes"])
-
-SERVER = "replica = true, units = 1"
-SERVICES = "gateway = true, kinesis = true, pulsar = true, console = true, backup = true"
-SERVICES += ", mirrors = ['east']"
-SERVICE_SETTINGS = """backup_store = "s3://bucket/backup"
-mirrors.east = {from = "east:9700", streams = ["a"]}"""
-
-
-def described(top="", **machines):
-    top = top if "keys = " in top else f"keys = false\n{top}"
-    return "\n".join([top, "[machines]", *(f"{h} = {{{text}}}" for h, text in machines.items())])
-
-
-def three(top="", **more):
-    return described(top, **dict.fromkeys("abc", SERVER) | more)
-
-
-@pytest.fixture
-def start(tmp_path, monkeypatch):
-    yield lambda text, how="compose", *more: Site(tmp_path, monkeypatch, text, how, *more)
-    warn.cache_clear()
-
-
-def refusal(site, text):
-    site.changes.clear()
-    result = site.attempt(text)
-    assert result.exception.status == 2
-    assert not site.changes
-    return str(result.exception)
 
 
 @both_platforms
@@ -224,6 +202,17 @@ def test_folder_without_its_inventory_is_refused(start, how):
     assert "servers.json is missing" in refusal(site, three())
 
 
+def test_compose_project_that_was_set_up_by_hand_is_not_overwritten(start):
+    site = start(three())
+    site.remote("d").mkdir(parents=True)
+    (file := site.remote("d") / "compose.yaml").write_text("services: {}")
+    site.containers["d", "storage-8"] = {"image": "corfu-log", "command": []}
+    site.cluster.start("storage-8", ["--listen", "d:9999"])
+    site.apply(three(d="units = 1, archiver = false"))
+    assert "was not generated" in refusal(site, three(d="units = 2"))
+    assert file.read_text() == "services: {}"
+
+
 def test_changed_template_restarts_only_its_pods(start):
     steps = start(three(), "kubernetes").apply(three("journal_mb = 8"))["steps"]
     assert {each.partition("-")[0] for each in steps[-1]["servers"]} == {"sequencer", "storage"}
@@ -234,10 +223,6 @@ def test_changed_options_restart_only_their_servers(start):
     steps = site.apply(three("journal_mb = 8"))["steps"]
     assert steps[-1]["servers"] == ["storage-1", "storage-2", "storage-3"]
     assert site.containers["b", "storage-2"]["command"][-2:] == ["8", "--open"]
-
-
-def archivers(site):
-    return sorted(name for name in site.cluster.running if name.startswith("archiver"))
 
 
 @both_platforms

@@ -10,9 +10,7 @@ from corfu.errors import UsageError
 from corfu.tools.cli.deployment.deploy_file import load_inventory, open_deployment
 from corfu.tools.cli.deployment.older_files import OVERWRITTEN
 from corfu.tools.cli.deployment.programs import Access
-from tests.unit.tools.cli.deployment.fake_site import LOADER
-from tests.unit.tools.cli.deployment.generated_files import generate_with_last_release
-from tests.unit.tools.cli.deployment.test_apply import (
+from tests.unit.tools.cli.deployment.cluster_files import (
     SERVER,
     SERVICE_SETTINGS,
     SERVICES,
@@ -22,7 +20,8 @@ from tests.unit.tools.cli.deployment.test_apply import (
     refusal,
     three,
 )
-from tests.unit.tools.cli.deployment.test_apply import start as start
+from tests.unit.tools.cli.deployment.fake_site import LOADER
+from tests.unit.tools.cli.deployment.generated_files import generate_with_last_release
 
 pytestmark = pytest.mark.more
 
