@@ -105,7 +105,7 @@ def application(
             return Response(outage_exposition(), headers={"content-type": CONTENT_TYPE})
         listing, keys = await monitor.listing(), await monitor.keys()
         kafka, sizes = await monitor.kafka(), await monitor.archive_sizes()
-        mirrors, counts = await monitor.mirrors(), await monitor.backlogs()
+        mirrors, counts = monitor.mirrors, await monitor.backlogs()
         expiry_s = None if tls is None else tls.expires_s
         text = exposition(
             snapshots[-1],

@@ -7,19 +7,17 @@ from __future__ import annotations
 
 import asyncio
 import time
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-import corfu
 from corfu.admin.admin_client import KEYS_TIMEOUT_S, SERVER_TIMEOUT_S, AdminClient
 from corfu.admin.group_client import GroupClient
 from corfu.admin.group_starts import passed_starts
 from corfu.admin.record_lag import NOT_COUNTED, lag_fields
 from corfu.admin.stream_stats import ReadBudget, StreamMeter, StreamReport
 from corfu.client.log_client import LogClient
-from corfu.errors import CorfuError, UnavailableError
+from corfu.errors import CorfuError
 from corfu.health.status import ClusterStatus
-from corfu.keys import AccessKey, Role
+from corfu.keys import Role
 from corfu.messages import (
     GroupsAre,
     GroupSummary,
@@ -41,11 +39,11 @@ from corfu.tools.cli.reports.group_listing import (
 )
 from corfu.tools.cli.reports.key_status import has_keys, key_lines, listed_json
 from corfu.tools.cli.reports.layout_history import epoch_details, history_json
-from corfu.tools.cli.reports.polling import KAFKA_TIMEOUT_S, ClusterPoller, GatewayPoller
+from corfu.tools.cli.reports.polling import KAFKA_TIMEOUT_S, ClusterPoller
 from corfu.tools.cli.reports.snapshot_json import snapshot_json
 from corfu.tools.cli.reports.status_archive import ArchiveSizes, archive_json, read_sizes
-from corfu.tools.mirror.status import MirrorMonitor, MirrorStatus
-from corfu.types import Address, ClusterId, Offset
+from corfu.tools.mirror.status import MirrorStatus
+from corfu.types import Address, Offset
 
 from .backlogs import BacklogMonitor
 from .metrics import Listing
@@ -68,8 +66,6 @@ _SIZES_FRESH_S = 10.0
 
 _ARCHIVED_SHOWN_MAX = 10
 
-_MIRRORS_FRESH_S, _MIRRORS_SEARCH_S = 2.0, 0.5
-
 _SHOWN_MAX = 200
 """Most streams and groups in a state event, and about the most groups fetched per second."""
 
@@ -81,18 +77,14 @@ class ClusterMonitor:
         """Store the cluster string. Nothing is polled before the first request."""
         self.closing = asyncio.Event()
         """Set at shutdown, to end the event streams of open pages."""
-        self._poller = ClusterPoller(cluster)
+        self._poller = ClusterPoller(cluster, dictionaries)
         self._failure: tuple[float, CommandError | CorfuError] | None = None
         """The end time and the error of the last poll that failed."""
         self._lock = asyncio.Lock()
-        self._open_lock = asyncio.Lock()
-        self._log: tuple[tuple[ClusterId, AccessKey | None], LogClient] | None = None
         self._listing: Listing | None = None
         self._listing_until = 0.0
         self._keys: KeysAre | None = None
         self._keys_until = 0.0
-        self._dictionaries = dictionaries
-        self._gateways = GatewayPoller(cluster, dictionaries)
         self._kafka_lock = asyncio.Lock()
         self._kafka: GatewaySnapshot | None = None
         self._kafka_until = 0.0
@@ -102,10 +94,6 @@ class ClusterMonitor:
         self._streams_until = 0.0
         self._sizes: ArchiveSizes | None = None
         self._sizes_until = 0.0
-        self._mirrors_lock = asyncio.Lock()
-        self._mirror_monitor: MirrorMonitor | None = None
-        self._mirrors: list[MirrorStatus] = []
-        self._mirrors_until = 0.0
         self._backlogs = BacklogMonitor(self.log)
 
     @property
@@ -143,7 +131,6 @@ class ClusterMonitor:
             keys = await self.keys()
             kafka = await self.kafka()
             archive = await self.archive(_ARCHIVED_SHOWN_MAX)
-            mirrors = await self.mirrors()
         except (CommandError, CorfuError) as error:
             return {"error": str(error)}
         return {
@@ -152,7 +139,7 @@ class ClusterMonitor:
             "archive": archive,
             "mirrors": [
                 {**each.as_json(), "progress": each.progress, "is_late": each.is_late}
-                for each in mirrors
+                for each in self.mirrors
             ],
             "kafka": kafka and kafka.as_json(),
             "kinesis": list(map(report_json, snapshots[-1].kinesis)),
@@ -183,28 +170,10 @@ class ClusterMonitor:
                 self._sizes_until = time.monotonic() + _SIZES_FRESH_S
             return self._sizes
 
-    async def mirrors(self) -> list[MirrorStatus]:
-        """Return the mirrors into this cluster. While they cannot be read, their lag grows."""
-        snapshot = (await self.snapshots())[-1]
-        if not snapshot.highest("has_mirrors"):
-            return []
-        async with self._mirrors_lock:
-            if snapshot.leader is not None and time.monotonic() >= self._mirrors_until:
-                # The page and the metrics report an outage of the cluster by themselves.
-                with suppress(UnavailableError, TimeoutError):
-                    async with asyncio.timeout(STATUS_TIMEOUT_S):
-                        await self._poll_mirrors()
-                self._mirrors_until = time.monotonic() + _MIRRORS_FRESH_S
-            if self._mirror_monitor is None:
-                return []
-            now = self._mirror_monitor.log.internals.wall_time()
-            return [each._replace(now=now) for each in self._mirrors]
-
-    async def _poll_mirrors(self) -> None:
-        log = await self.log()
-        if self._mirror_monitor is None or self._mirror_monitor.log is not log:
-            self._mirror_monitor = MirrorMonitor(log)
-        self._mirrors = await self._mirror_monitor.poll(_MIRRORS_SEARCH_S)
+    @property
+    def mirrors(self) -> list[MirrorStatus]:
+        """The mirrors into this cluster, as of the last poll."""
+        return self._poller.mirrors
 
     async def keys(self) -> KeysAre | None:
         """Return the cluster's key status. With an admin key, it includes the list of keys."""
@@ -233,9 +202,7 @@ class ClusterMonitor:
         """Return the Kafka gateways, their topics and groups; None if none has ever run."""
         async with self._kafka_lock:
             if time.monotonic() >= self._kafka_until:
-                async with self._lock:
-                    snapshot, key = self._poller.snapshots[-1], (await self._poller.client()).key
-                self._kafka = await self._gateways.poll(snapshot, key, KAFKA_TIMEOUT_S)
+                self._kafka = await self._poller.kafka(KAFKA_TIMEOUT_S)
                 self._kafka_until = time.monotonic() + _FRESH_S
             return self._kafka
 
@@ -305,34 +272,13 @@ class ClusterMonitor:
             CommandError: No replica responds.
             CorfuError: The log cannot be opened.
         """
-        cluster_id = (await self.snapshots())[-1].cluster_id
-        async with self._lock:
-            key = (await self._poller.client()).key
-        now = cluster_id, key
-        async with self._open_lock:
-            if self._log is not None and self._log[0] != now:
-                await self._close_log()
-            if self._log is None:
-                log = corfu.connect(
-                    self.cluster,
-                    timeout=STATUS_TIMEOUT_S,
-                    key=key,
-                    dictionary=self._dictionaries or None,
-                )
-                self._log = now, await log.__aenter__()
-            return self._log[1]
+        await self.snapshots()
+        return await self._poller.log()
 
     async def close(self) -> None:
-        """Close the log client and the pollers."""
+        """Close the clients."""
         await self._backlogs.close()
-        await self._close_log()
-        await self._gateways.close()
         await self._poller.close()
-
-    async def _close_log(self) -> None:
-        if self._log is not None:
-            (_, log), self._log = self._log, None
-            await log.close()
 
 
 async def _ask_keys(client: AdminClient, leader: Address) -> KeysAre | None:

@@ -6,7 +6,7 @@ import pytest
 
 from corfu.admin.admin_client import AdminClient
 from corfu.admin.placement import retire_archivers
-from corfu.tools.cli.reports.polling import read_status
+from corfu.tools.cli.reports.polling import ClusterPoller
 from tests.health import texts
 from tests.sim.archive.cluster import read
 from tests.sim.archive.placement import (
@@ -28,7 +28,7 @@ def worker_and_others(scenario):
 
 async def problems_of(scenario, log):
     client, cluster = AdminClient(log.endpoint), str(scenario.replicas[0].address)
-    return texts((await read_status(client, cluster, 2)).problems)
+    return texts((await ClusterPoller(cluster, client=client).poll()).problems)
 
 
 async def timed_run(scenario, log):

@@ -23,7 +23,7 @@ from corfu.keys import Role
 from corfu.messages import COMMANDS_STREAM, GroupIs
 from corfu.tools.cli.cluster.top import View, screen
 from corfu.tools.cli.reports.group_listing import find_group, kafka_group_json, list_groups
-from corfu.tools.cli.reports.polling import GatewayPoller
+from corfu.tools.cli.reports.polling import ClusterPoller
 from corfu.tools.console.metrics import exposition
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka.forced_trim import release_and_trim
@@ -123,7 +123,9 @@ def test_very_many_partitions_are_reported_as_sums():
 
 
 async def test_cluster_without_gateways_is_not_queried_and_shows_nothing():
-    assert await GatewayPoller("no address").poll(SNAPSHOT, None, 1) is None
+    poller = ClusterPoller("no address")
+    poller.snapshots.append(SNAPSHOT)
+    assert await poller.kafka(1) is None
     assert "kafka" not in (shown(None) + exposition(SNAPSHOT)).lower()
 
 

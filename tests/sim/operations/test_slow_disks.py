@@ -9,7 +9,7 @@ from corfu.admin.admin_client import AdminClient
 from corfu.health.load import overloads
 from corfu.runtime.driver import Driver
 from corfu.sequencer.settings import SequencerSettings
-from corfu.tools.cli.reports.polling import read_status
+from corfu.tools.cli.reports.polling import ClusterPoller
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from tests.health import texts
 from tests.sim.cluster import cluster_test
@@ -64,7 +64,7 @@ async def health_after_appends(world, log, seconds):
     client = AdminClient(world.open_driver(None))
     # The fast path's average stays low for as long as the disk worker executes the commits.
     with patch.object(Driver, "_commit_us", return_value=1000):
-        return await read_status(client, ",".join(map(str, world.sequencers)), 1)
+        return await ClusterPoller(",".join(map(str, world.sequencers)), client=client).poll(1)
 
 
 def assert_blames_disks(health, units):

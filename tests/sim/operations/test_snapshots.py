@@ -2,19 +2,22 @@
 
 import asyncio
 from collections import Counter
+from unittest.mock import AsyncMock
 
 import pytest
 from rich.console import Console
 
 from corfu.admin.admin_client import AdminClient
+from corfu.errors import UnavailableError
 from corfu.messages import GetCells, GetDirectory, GetFeatures, GetFindings, GetServer, Inspect
 from corfu.ports import UnansweredError
 from corfu.tools.cli.cluster import status, top
-from corfu.tools.cli.reports.polling import read_status
+from corfu.tools.cli.reports.polling import ClusterPoller
 from corfu.tools.cli.reports.snapshot_json import snapshot_json
 from corfu.tools.console.metrics import exposition
 from corfu.tools.lab.sim.machine.network import PathFault
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
+from corfu.tools.mirror.status import MirrorMonitor
 from tests.health import texts
 from tests.sim.cluster import cluster_test
 from tests.sim.gateways import scenario_test
@@ -30,6 +33,7 @@ class Poller:
     def __init__(self, world, blocked=(), ignored=None):
         self.world, self.cluster = world, ",".join(map(str, world.sequencers))
         self.client = AdminClient(world.open_driver(None))
+        self.poller = ClusterPoller(self.cluster, client=self.client)
         world.network.block([self.client.driver.address], [host.address for host in blocked])
         self.snapshot, self.requests, self.took_s = None, Counter(), 0
         ask = self.client.driver.ask
@@ -46,7 +50,7 @@ class Poller:
     async def poll(self):
         self.requests.clear()
         began = self.world.loop.time()
-        self.snapshot = await read_status(self.client, self.cluster, 2, self.snapshot)
+        self.snapshot = await self.poller.poll()
         self.took_s = self.world.loop.time() - began
         return list(texts(self.snapshot.problems))
 
@@ -205,3 +209,15 @@ async def test_findings_of_a_leader_of_release_0_6_are_read_from_its_counters(wo
         ("disk_degraded", "unit 1"),
         ("link_broken", "cluster"),
     }
+
+
+@cluster_test(**CHAIN)
+async def test_problem_of_a_mirror_is_in_every_view(world, monkeypatch):
+    log, core = await world.log(), world.leader.process.core
+    counts = core.counts
+    core.counts = lambda now: counts(now) | {"has_mirrors": 1}
+    monkeypatch.setattr(ClusterPoller, "log", AsyncMock(return_value=log))
+    await asyncio.sleep(4)
+    assert await Poller(world).problems() == []
+    monkeypatch.setattr(MirrorMonitor, "poll", AsyncMock(side_effect=UnavailableError("no reply")))
+    assert await Poller(world).problems() == ["the mirrors could not be read: no reply"]

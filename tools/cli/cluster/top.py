@@ -39,7 +39,7 @@ from corfu.tools.cli.common.tables import (
     plain_table,
     table_console,
 )
-from corfu.tools.cli.reports.polling import KAFKA_TIMEOUT_S, ClusterPoller, GatewayPoller
+from corfu.tools.cli.reports.polling import KAFKA_TIMEOUT_S, ClusterPoller
 from corfu.tools.cli.reports.slow_clients import slow_client_text
 from corfu.tools.cli.reports.snapshot_json import State, entries_rate, snapshot_json
 from corfu.tools.cli.reports.status_archive import archive_summary, backup_text
@@ -280,50 +280,33 @@ def top(
     every: float, count: int | None, dictionaries: tuple[bytes, ...], cluster: str, output: str
 ) -> None:
     """Show rates, latencies, chains and rebuilds live. Press q to quit."""
-    run(
-        _watch(
-            ClusterPoller(cluster),
-            GatewayPoller(cluster, dictionaries),
-            every,
-            count,
-            as_json=output == "json",
-        )
-    )
+    run(_watch(ClusterPoller(cluster, dictionaries), every, count, as_json=output == "json"))
 
 
-async def _poll(
-    poller: ClusterPoller, gateways: GatewayPoller, timeout_s: float
-) -> GatewaySnapshot | None:
-    return await gateways.poll(await poller.poll(), (await poller.client()).key, timeout_s)
+async def _poll(poller: ClusterPoller, timeout_s: float) -> GatewaySnapshot | None:
+    await poller.poll()
+    return await poller.kafka(timeout_s)
 
 
 async def _watch(
-    poller: ClusterPoller,
-    gateways: GatewayPoller,
-    every_s: float,
-    count: int | None,
-    *,
-    as_json: bool,
+    poller: ClusterPoller, every_s: float, count: int | None, *, as_json: bool
 ) -> None:
     console = table_console()
-    try:
+    async with poller:
         if console.is_terminal and sys.stdin.isatty() and not as_json:
-            await _draw(poller, gateways, every_s, count)
+            await _draw(poller, every_s, count)
             return
         # A script may read only one refresh, so wait for the gateway state to load first.
-        await _poll(poller, gateways, TIMEOUT_S)
+        await _poll(poller, TIMEOUT_S)
         for _ in range(count or sys.maxsize):
             await asyncio.sleep(every_s)
-            kafka = await _poll(poller, gateways, KAFKA_TIMEOUT_S)
+            kafka = await _poll(poller, KAFKA_TIMEOUT_S)
             if as_json:
                 state = {**snapshot_json(poller.snapshots), "kafka": kafka and kafka.as_json()}
                 click.echo(json.dumps(state))
             else:
                 view = View({"chains", "servers", "kafka", "problems"})
                 console.print(screen(poller.snapshots, view, kafka))
-    finally:
-        await gateways.close()
-        await poller.close()
 
 
 def _full_screen(layout: Layout) -> Live:
@@ -331,11 +314,9 @@ def _full_screen(layout: Layout) -> Live:
     return Live(layout, console=new_console(highlight=False), screen=True, auto_refresh=False)
 
 
-async def _draw(
-    poller: ClusterPoller, gateways: GatewayPoller, every_s: float, count: int | None
-) -> None:
+async def _draw(poller: ClusterPoller, every_s: float, count: int | None) -> None:
     """Redraw the screen after each poll and each key press, until the user quits."""
-    kafka = await _poll(poller, gateways, KAFKA_TIMEOUT_S)
+    kafka = await _poll(poller, KAFKA_TIMEOUT_S)
     view, pressed, last_error = View(), asyncio.Event(), ""
     layout = Layout()
     layout.split_column(Layout(name="all"), Layout(name="keys", size=1))
@@ -361,7 +342,7 @@ async def _draw(
             if not view.paused:
                 count = None if count is None else count - 1
                 try:
-                    kafka = await _poll(poller, gateways, KAFKA_TIMEOUT_S)
+                    kafka = await _poll(poller, KAFKA_TIMEOUT_S)
                     last_error = ""
                 except (CommandError, CorfuError) as error:
                     # The cluster may come back, so keep the last snapshot on the screen.
