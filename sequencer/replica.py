@@ -315,7 +315,7 @@ class ReplicaCore:
         self.services = ServiceHandler(
             self, leader, lambda now: self.archive_handler.archivers(now)
         )
-        self.archive_handler = ArchiveHandler(
+        self.archive_handler: ArchiveHandler = ArchiveHandler(
             self, leader, accepts_few_archivers=self._settings.accept_few_archivers
         )
         self.backup_handler = BackupHandler(self._out)

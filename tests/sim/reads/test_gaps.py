@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 
+from corfu.admin.goal_client import set_goal
 from corfu.client.reads import chain_reader, gaps
 from corfu.cluster.goals import Goal, GoalKind
 from corfu.errors import LostError, TrimmedError
 from corfu.formats.filters import Filter
 from corfu.formats.value import Value
-from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.first_offset import start_log_at
 from corfu.tools.lab.sim.gateway.kafka_hosts import GatewayHost
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
