@@ -40,7 +40,7 @@ from corfu.archiver.worker.inventory import Inventory
 from corfu.archiver.worker.maintenance import Maintenance, pending_run
 from corfu.archiver.worker.maintenance_tasks import MaintenanceTasks
 from corfu.archiver.worker.mover import ArchiveMover
-from corfu.archiver.worker.native_offsets import partition_ends
+from corfu.archiver.worker.native_offsets import partition_ends, partition_gaps
 from corfu.archiver.worker.publisher import OutdatedError, Publisher
 from corfu.archiver.worker.reader_progress import ProgressReader
 from corfu.archiver.worker.recut import Recutter
@@ -282,8 +282,9 @@ class Archive:
             case SeekArchive():
                 return await seek(catalog, view, query)
             case GetPartitionEnds():
-                ends = (await partition_ends(catalog, view.manifest)).items()
-                return PartitionEnds(view.status.archived, tuple((*key, end) for key, end in ends))
+                ends = await partition_ends(catalog, view.manifest)
+                gaps = tuple(await partition_gaps(catalog, view.manifest, ends))
+                return PartitionEnds(view.status.archived, tuple((*k, ends[k]) for k in ends), gaps)
             case ReadPartition() | ReadPartitions() | SeekPartition() | SeekPartitions():
                 return await PartitionReader(catalog, codec, view).answer(query, page_bytes)
             case GetArchiveUsage():

@@ -33,6 +33,7 @@ from corfu.messages import (
     FEATURE_RELAY,
     FEATURE_RELAY_IF,
     FEATURE_RELEASE_0_7,
+    FENCE_FLOOR_COUNTER,
     FINDINGS_COUNTER,
     HOLDS_COUNTER,
     MOVING_COUNTER,
@@ -109,6 +110,7 @@ from corfu.messages import (
 from corfu.messages.overloads import OVERLOADED, named_request
 from corfu.ports import DiskOperation
 from corfu.sequencer.state.archive_move import is_moving
+from corfu.sequencer.state.groups import fence_floor
 from corfu.types import (
     Address,
     Ballot,
@@ -491,6 +493,7 @@ class ReplicaCore:
             "archive_idle": int(self.directory.has_idle_archive),
             MOVING_COUNTER: int(is_moving(self.directory)),
             REQUIRED_COPIES_COUNTER: self.archive_handler.required_copies,
+            FENCE_FLOOR_COUNTER: fence_floor(self.directory),
             "has_mirrors": int(has_mirrors(self.directory)),
             "retention_s": retention.time_s,
             "retention_bytes": retention.size_bytes,

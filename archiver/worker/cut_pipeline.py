@@ -216,7 +216,7 @@ class CutPipeline:
         async with self._counted:
             await self._counted.wait_for(lambda: self._counted_until == cut.start)
             assert self._ends is not None
-            before = {key: self._ends.get(key, 0) for key in read.totals}
+            before = {key: max(self._ends.get(key, 0), read.floor) for key in read.totals}
             self._ends |= {key: before[key] + total for key, total in read.totals.items()}
             self._counted_until = read.end
             self._counted.notify_all()

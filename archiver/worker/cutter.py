@@ -27,6 +27,7 @@ from corfu.formats.entry import headers_of
 from corfu.formats.labels import BatchLabel, batch_headers_bytes, batch_labels
 from corfu.formats.large import is_main, is_part
 from corfu.formats.value import Value
+from corfu.gateway.kafka.broker.offset_skip import find_skips
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.messages import ArchiveStatus
 from corfu.types import Offset, State, StreamId
@@ -84,9 +85,12 @@ class Cutter:
         if self._losses:
             # An old layout may return entries that readers have skipped (rule `lost-stays-lost`).
             await self._log.archive.learn_layout(request_deadline(self._log))
-        await self._read(step.end)
+        skips = await find_skips(self._log) if step.counts else []
+        # A counted range ends with a skip, so that all its records have the same floor.
+        await self._read(min([step.end, *(end for end, _ in skips if end > step.start)]))
         self._counts = await count_rows(self._rows, self._codec) if step.counts else None
-        return RangeRead(self._end, {} if self._counts is None else self._counts.totals)
+        floor = max([floor for end, floor in skips if end <= step.start], default=0)
+        return RangeRead(self._end, {} if self._counts is None else self._counts.totals, floor)
 
     @property
     def counts(self) -> RangeCounts | None:

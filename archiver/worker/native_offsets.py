@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from contextlib import aclosing, suppress
 from functools import lru_cache
 
 from msgspec.structs import replace
@@ -18,6 +19,7 @@ from corfu.archiver.files.manifest import Manifest, PartitionKey
 from corfu.archiver.stores.pacer import Pacer
 from corfu.archiver.stores.store import FileError
 from corfu.client.log_client import LogClient
+from corfu.cluster.skips import SKIPPED_MIN, first_number
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import WireError
 from corfu.formats.archived_entry import NATIVE_SPAN, KafkaSpan, Row, joined_head
@@ -165,6 +167,40 @@ async def partition_ends(catalog: Catalog, manifest: Manifest) -> PartitionEnds:
         for key, found in summary.partitions.items():
             ends[key] = max(found.end, ends.get(key, 0))
     return ends
+
+
+async def partition_gaps(
+    catalog: Catalog, manifest: Manifest, ends: PartitionEnds
+) -> list[tuple[int, int, int, int]]:
+    """Return the `PartitionEnds.gaps`, which must not count as lag. May raise StoreError.
+
+    An unreadable file must not keep the first gateway from starting, so it only widens a gap.
+    """
+    # A skip is far longer than any range of records, even a deleted or compacted one.
+    gap_min = first_number(Offset(SKIPPED_MIN)) // 2
+    ranges = {key: [(end, end)] for key, end in ends.items() if end >= gap_min}
+    async for file, summary in catalog.summaries(list(manifest.files) if ranges else []):
+        if isinstance(summary, FileError):
+            continue
+        found = [(k, r.offset, r.end) for k, r in summary.partitions.items() if k in ranges]
+        if any(end - start >= gap_min for _, start, end in found):
+            found = []
+            with suppress(FileError):
+                async with aclosing(catalog.runs([file], lambda _: True)) as runs:
+                    async for run in runs:
+                        spans = (span for row in run.rows() for span in row.details.spans)
+                        found += [((e.generation, e.partition), e.offset, e.end) for e in spans]
+        for key, start, end in found:
+            if key in ranges:
+                ranges[key].append((start, end))
+    gaps = []
+    for key, own in ranges.items():
+        reached = 0
+        for start, end in sorted(own):
+            if start - reached >= gap_min:
+                gaps.append((*key, reached, start))
+            reached = max(reached, end)
+    return gaps
 
 
 def is_complete(ends: PartitionEnds) -> bool:

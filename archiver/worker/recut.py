@@ -22,6 +22,7 @@ from corfu.cluster.archive_counts import COUNTS_CELL, ArchiveCounts
 from corfu.errors import UnavailableError
 from corfu.formats.archived_entry import Row
 from corfu.formats.compression import EntryCodec
+from corfu.gateway.kafka.broker.offset_skip import find_skips
 from corfu.messages import ArchiveStatus
 from corfu.types import Offset, Range, State
 
@@ -89,7 +90,8 @@ class Recutter:
         end = min([file.end, *(bound for bound in counted if bound > start)])
         cutter = self._new_cutter()
         step = ReadRange(start, end, counted.start <= start < counted.end)
-        offsets = Range(start, (await cutter.read_range(view, step)).end)
+        read = await cutter.read_range(view, step)
+        offsets = Range(start, read.end)
         replaced, archived = await self._neighbours(view, offsets, lost)
         if max((first := replaced[0]).start, status.log_start) < start:
             # Until an archiver reports that file as missing, the leader may evict its offsets.
@@ -110,7 +112,7 @@ class Recutter:
             if found is None:
                 found = await ordered_ends(self._catalog, view, start, counts, archived.values())
                 is_exact = False
-            ends |= found
+            ends = {**found, **{key: max(found.get(key, 0), read.floor) for key in read.totals}}
             as_counted = replace(status, has_gateways=False)
             view = ArchiveView(as_counted, view.manifest, view.states, view.revision)
         build = BuildCut(follows_trim=start > file.start, defers_index=False, partition_ends=ends)
@@ -174,6 +176,9 @@ class Recutter:
         self, view: ArchiveView, offsets: Range, counted_until: Offset, counts: RangeCounts
     ) -> PartitionEnds | None:
         """Return `exact_ends` at the start of a counted range; None if they are unknown."""
+        if any(end > offsets.start for end, _ in await find_skips(self._log)):
+            # They cannot be counted back across a gap.
+            return None
         state = await self._checkpoints.refresh() if view.status.has_gateways else None
         ends, rest = self._exact_ends.get(offsets.start), Range(offsets.start, counted_until)
         if ends is None and state is not None:

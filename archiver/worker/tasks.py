@@ -93,10 +93,16 @@ class Renewed(Struct, frozen=True, tag=1):
 
 
 class RangeRead(Struct, frozen=True, tag=2):
-    """Result of `ReadRange`. `totals` has each partition's records, if they were counted."""
+    """Result of `ReadRange`.
+
+    Attributes:
+        totals: The number of each partition's records, if they were counted.
+        floor: The lowest Kafka offset that they may get (rule `skip-lost-numbers`).
+    """
 
     end: Offset
     totals: dict[PartitionKey, int]
+    floor: int = 0
 
 
 class Built(Struct, frozen=True, tag=3):

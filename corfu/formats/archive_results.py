@@ -170,10 +170,14 @@ class FileList(_Result, frozen=True, tag=9):
 
 
 class PartitionEnds(_Result, frozen=True, tag=20):
-    """The generation, number and end of each Kafka partition, at the log offset `archived`."""
+    """The generation, number and end of each Kafka partition, at the log offset `archived`.
+
+    `gaps` has the generation, number, start and end of the ranges that restores have skipped.
+    """
 
     archived: Offset
     ends: tuple[tuple[int, int, int], ...]
+    gaps: tuple[tuple[int, int, int, int], ...] = ()
 
 
 class VerifiedRange(_Result, frozen=True, tag=21):

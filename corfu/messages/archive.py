@@ -39,6 +39,9 @@ UNKNOWN_STREAM = StreamId(2**32 - 1)
 EVERY_START = 2**63
 """In `ReadArchive.accepted`: the reader accepts the present start of every stream."""
 
+FENCE_FLOOR_COUNTER = "fence_floor"
+"""A replica's counter for the lowest fence of a new group, which each skip of offsets raises."""
+
 REQUIRED_COPIES_COUNTER = "archive_copies_required"
 """A replica's counter: the archivers that the folders need before `--hot` evicts anything."""
 

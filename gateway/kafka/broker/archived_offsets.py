@@ -54,3 +54,7 @@ async def continue_from_archive(log: LogClient, state: GatewayState) -> None:
         if topic is not None and number < len(topic.partitions):
             topic.partitions[number].append_archived(end, Offset(state.at - 1))
             state.highest = max(state.highest, end)
+    for generation, number, start, end in found.gaps:
+        if (topic := state.unnamed.get(stream_of(generation))) is not None:
+            gaps = (*topic.skipped.get(number, ()), (start, end))
+            topic.skipped = topic.skipped | {number: gaps}

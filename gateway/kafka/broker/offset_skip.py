@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from corfu.client.log_client import LogClient
+from corfu.cluster.skips import SKIPPED_MIN, first_number
 from corfu.formats.entry import encode_entry
 from corfu.formats.labels import Label, encode_headers
 from corfu.gateway.kafka.state.commands import (
@@ -14,8 +15,8 @@ from corfu.gateway.kafka.state.commands import (
     encode_command,
 )
 from corfu.gateway.kafka.state.levels import FIRST_LEVEL
-from corfu.messages import COMMANDS_STREAM
-from corfu.types import StreamId
+from corfu.messages import COMMANDS_STREAM, FENCE_FLOOR_COUNTER
+from corfu.types import Offset, StreamId
 
 from .checkpoints import REQUEST_TIMEOUT_S, CheckpointStore, request_deadline
 
@@ -45,3 +46,18 @@ async def skip_kafka_offsets(log: LogClient, floor: int, streams: Sequence[Strea
         log.directory.known[COMMANDS_STREAM], floor, streams, log.internals.wall_us()
     )
     await log.append_entry(entry, timeout=REQUEST_TIMEOUT_S)
+
+
+async def find_skips(log: LogClient) -> list[tuple[Offset, int]]:
+    """Return the end of each skipped range and its Kafka floor, ascending.
+
+    Those that precede a cluster's first gateway have no command. May raise UnavailableError.
+    """
+    await log.archive.learn_layout(request_deadline(log))
+    if skipped := log.connection.layout.skipped:
+        return [(each.end, first_number(each.end)) for each in skipped]
+    # The layout forgets a range below the trim mark, but new groups' fences begin at its floor.
+    fence = await log.archive.leader_counter(FENCE_FLOOR_COUNTER, request_deadline(log))
+    if (end := fence // first_number(Offset(1))) < SKIPPED_MIN:
+        return []
+    return [(Offset(0), first_number(Offset(min(end, await log.tail(timeout=REQUEST_TIMEOUT_S)))))]

@@ -22,7 +22,6 @@ from functools import partial
 from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
-from corfu.cluster.skips import SKIPPED_MIN, first_number
 from corfu.errors import UnavailableError
 from corfu.formats.compression import dictionary_id
 from corfu.formats.disk_reserve import Reserve
@@ -31,7 +30,7 @@ from corfu.formats.generations import stream_of
 from corfu.formats.labels import BatchLabel, Label, encode_headers
 from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.formats.value import Value
-from corfu.gateway.core.membership import get_group, live_gateways
+from corfu.gateway.core.membership import live_gateways
 from corfu.gateway.core.tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
 from corfu.gateway.kafka.state.commands import (
     AppliedEntry,
@@ -56,6 +55,7 @@ from corfu.types import Offset, Position, State
 
 from .archived_offsets import continue_from_archive
 from .checkpoints import REQUEST_TIMEOUT_S, CheckpointPointer, request_deadline, target_level
+from .offset_skip import find_skips
 from .open_offsets import read_final
 from .replay import StateReplayer
 
@@ -403,7 +403,7 @@ class RecoveringReplayer(StateReplayer):
         await log.append_entry(entry, timeout=REQUEST_TIMEOUT_S)
         if self.deferred.by_offset:
             await self._complete_at_floor(draft, pointer.floor)
-        skips = [] if pointer.era else await retry_until_available(log, partial(_find_skips, log))
+        skips = [] if pointer.era else await retry_until_available(log, partial(find_skips, log))
         rebuild = _StateRebuild(self, draft, pointer, skips)
         await retry_until_available(log, rebuild.advance)
         for _ in range(int(_REBUILD_WAIT_S / POLL_INTERVAL_S)):
@@ -427,16 +427,6 @@ class RecoveringReplayer(StateReplayer):
             opened.parsed = self.state.parse_entry(value, self._codec)
         draft.skip_partitions_to(floor)
         complete(draft, self.deferred.unapplied())
-
-
-async def _find_skips(log: LogClient) -> list[tuple[Offset, int]]:
-    """Return the end of each skipped range and its Kafka floor, ascending."""
-    if skipped := log.connection.layout.skipped:
-        return [(each.end, first_number(each.end)) for each in skipped]
-    # The layout forgets a range below the trim mark, but new groups' fences begin at its floor.
-    fence = (await get_group(log, request_deadline(log))).fence
-    floor = min(fence, first_number(await log.tail(timeout=REQUEST_TIMEOUT_S)))
-    return [(Offset(0), floor)] if floor >= first_number(Offset(SKIPPED_MIN)) else []
 
 
 class _StateRebuild:

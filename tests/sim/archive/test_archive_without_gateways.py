@@ -390,7 +390,36 @@ def test_first_gateway_continues_above_the_old_ones_after_new_records_left_the_u
         assert not restored.gateways[0].gateway.broker.log.connection.layout.skipped
         await restored.create("later")
         await produce(restored, (None, b"new", 1), topic="later")
-        assert await consume(restored, floor) == {floor: (b"k", b"second")}
+        new = [b"first", b"second"] if removal == "eviction" else [b"second"]
+        assert await consume(restored, floor) == {n: (b"k", e) for n, e in enumerate(new, floor)}
         assert await consume(restored, floor, topic="later") == {floor: (None, b"new")}
 
     Restored(source, archiver={"cut_s": 3600}).play(check)
+
+
+@pytest.mark.more
+@pytest.mark.rule("skip-lost-numbers")
+@pytest.mark.parametrize("merge_files", [2, 100], ids=["merged", "separate files"])
+def test_records_archived_after_a_restore_get_offsets_above_the_old_cluster(merge_files):
+    async def write(source):
+        await (await source.archive_on(hot_s=3600)).stream("t").append(b"old", key="k")
+        await source.back_up()
+
+    source = Source()
+    source.play(write)
+
+    async def check(restored):
+        log, floor = await restored.log(), first_number(restored.first_offset)
+        for name in ("t", "later"):
+            await log.stream(name).append(b"new", key="k")
+            await restored.run_archive(log)
+            await asyncio.sleep(60)
+            assert not log.connection.layout.skipped or name == "t"
+        await start_gateway(restored)
+        await partitions(restored, "t"), await partitions(restored, "later")
+        assert await consume(restored) == {0: (b"k", b"old"), floor: (b"k", b"new")}
+        assert await consume(restored, topic="later") == {floor: (b"k", b"new")}
+        state = restored.gateways[0].gateway.broker.state
+        assert [state.topic(name).offsets_from(0, 0) for name in ("t", "later")] == [2, 1]
+
+    Restored(source, archiver={"cut_s": 3600, "merge_files": merge_files}).play(check)
