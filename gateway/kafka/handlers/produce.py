@@ -429,7 +429,7 @@ class ProduceHandler:
             # Native readers may need a library for the codec, so a rolling upgrade must not add it.
             if limits.codec not in (None, checked.codec) and self._broker.is_upgraded:
                 assert limits.codec is not None
-                batch = yield from recompress(bytes(batch), limits.codec, limits.level)
+                batch = yield from recompress(bytes(batch), limits.codec, limits.codec_level)
                 _check_size(len(batch), limits)
                 expanded_bytes = expanded_bytes or sent_bytes
         except RefusedError as error:

@@ -33,7 +33,7 @@ class BatchLimits(Struct, frozen=True):
     record_bytes_max: int
     codec: Codec | None
     """The codec in which batches are stored, or None for that of their producer."""
-    level: int
+    codec_level: int
 
     @property
     def changes_plain_batches(self) -> bool:
