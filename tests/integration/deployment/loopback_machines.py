@@ -32,7 +32,8 @@ start() (
     set -a; CORFU_KEY=$(sed -n 's/^LoadCredential=corfu.key://p' $file)
     [ -e $CORFU_KEY ] || unset CORFU_KEY
     for each in /etc/corfu/${1#*@}.env /etc/corfu/console-token.env; do
-        [ ! -e $each ] || while read -r line; do export "$line"; done < $each
+        [ ! -e $each ] || while read -r line; do
+            case $line in [A-Z]*) export "$line" ;; esac; done < $each
     done
     sh -c "exec $(sed -n "s/%i/${1#*@}/; s/^ExecStart=//p" $file)" > $1.log 2>&1 < /dev/null &
     echo $! > $1.pid; ln -sf $1.log $!
