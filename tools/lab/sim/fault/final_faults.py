@@ -13,14 +13,17 @@ from contextlib import suppress
 from dataclasses import replace
 
 from corfu.errors import LostError, UnavailableError
+from corfu.journal.execute import execute_all
+from corfu.runtime.key_manager import read_rules, rules_operations
 from corfu.sequencer.paxos.proposer import majority
 from corfu.sequencer.process import ReplicaProcess
 from corfu.tools.lab.sim.archive.admin import end_log_retention
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.checks.recovery import expect_recovery, newest_state, wait_for_redundancy
+from corfu.tools.lab.sim.machine.disk import FolderCopy
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.options import FINAL_KINDS, Options
-from corfu.tools.lab.sim.world import World
+from corfu.tools.lab.sim.world import Host, World
 from corfu.types import Position, UnitId
 
 from .base import FaultFunction, Faults
@@ -89,13 +92,7 @@ class FinalFaults(Faults):
             return
         world.count("blank_first_replica")
         async with await open_log(world) as log:
-            first.kill()
-            folder = first.disk.copy()
-            first.disk.restore(self._blank_folders[first.name])
-            first.start()
-            assert isinstance(first.process, ReplicaProcess)
-            # The auditors would take its decisions for those of the cluster.
-            first.process.core._learner.watch = None
+            folder = self._start_blank(first)
             # The first heartbeat stops it, so most runs pause the others at once.
             if (delay_s := rng.uniform(-9, 3)) > 0:
                 await asyncio.sleep(delay_s)
@@ -120,12 +117,7 @@ class FinalFaults(Faults):
         world.count("blank_majority")
         for host in world.replicas:
             host.kill()
-        folders = [(host, host.disk.copy()) for host in rng.sample(originals, count)]
-        for host, _ in folders:
-            host.disk.restore(self._blank_folders[host.name])
-            host.start()
-            assert isinstance(host.process, ReplicaProcess)
-            host.process.core._learner.watch = None
+        folders = [(host, self._start_blank(host)) for host in rng.sample(originals, count)]
         await asyncio.sleep(rng.uniform(1, 4))
         for host, folder in folders:
             if isinstance(host.process, ReplicaProcess) and host.process.core.paxos.votes:
@@ -134,6 +126,20 @@ class FinalFaults(Faults):
             host.disk.restore(folder)
         for host in world.replicas:
             host.start()
+
+    def _start_blank(self, host: Host) -> FolderCopy:
+        """Format an original replica again and start it. Return its previous folder."""
+        host.kill()
+        folder, rules = host.disk.copy(), read_rules(host.disk)
+        host.disk.restore(self._blank_folders[host.name])
+        if rules is not None:
+            # The operator may have required keys since, and formats the folder accordingly.
+            execute_all(host.disk, rules_operations(rules))
+        host.start()
+        assert isinstance(host.process, ReplicaProcess)
+        # The auditors would take its decisions for those of the cluster.
+        host.process.core._learner.watch = None
+        return folder
 
     async def restart_beside_dead_chain(self, rng: random.Random) -> None:
         """Stop a unit while another chain is down. It returns after the rest of its chain fails."""
