@@ -101,7 +101,6 @@ class ArchiveClient:
     Attributes:
         archivers: The live archivers, as of the last report of the leader.
         connection: Sends a query to one particular archiver.
-        unanswered: Counts the attempts of `query` that an archiver has not answered.
     """
 
     def __init__(self, cluster: Cluster, directory: DirectoryClient) -> None:
@@ -112,7 +111,6 @@ class ArchiveClient:
         self.archivers: tuple[ArchiverInfo, ...] = ()
         burst_bytes_max = min(settings.read_bytes, settings.ahead_bytes // 2)
         self.connection = ArchiverConnection(cluster.endpoint, burst_bytes_max, settings.part_gap_s)
-        self.unanswered = 0
         self._preferred: Address | None = None
         self._first_budget_s = _QUERY_BUDGET_S
         self._is_on = self._was_idle = False
@@ -533,7 +531,6 @@ class ArchiveClient:
         try:
             result = await self.connection.query(to, make, budget_s)
         except UnansweredError as error:
-            self.unanswered += 1
             if isinstance(error, DeniedError):
                 return ArchiveProblem(str(error))
             return ArchiveProblem(f"the archiver at {to} did not answer")
