@@ -16,6 +16,7 @@ from corfu.groups.assignment import HeartbeatPayload
 from corfu.messages import (
     GROUPS_MAX,
     SLOT_RANGES_MAX,
+    GetServer,
     GroupHeartbeat,
     GroupHeartbeatReply,
     GroupHeartbeatWanted,
@@ -42,6 +43,9 @@ _HEARTBEAT_BUDGET_S = 3.0
 
 _LISTEN_S = 60.0
 """Time to keep listening for further replies; longer than any heartbeat interval."""
+
+_UNANSWERED_LEASES = 2
+"""After this many leases without a reply, a heartbeat is sent only to a replica that answers."""
 
 _IDLE_PAUSE_SHARE = 0.5
 """The pause between an idle member's heartbeats, as a fraction of the lease: usually 3.5 s."""
@@ -169,6 +173,7 @@ class HeartbeatLoop:
         self._due = ThreadSafeEvent()
         self._standby = None if standby is None else _StandbyUpdater(standby)
         self._listening: asyncio.Task[bool] | None = None
+        self._probes_from = source.now() + _HEARTBEAT_BUDGET_S
         source.wake_heartbeat = self._due.notify
 
     async def run_until_left(self, admitted: Callable[[], None]) -> None:
@@ -201,6 +206,7 @@ class HeartbeatLoop:
                     pause_s = max(reply.next_heartbeat_ms, idle_ms) / 1e3
                     if self._standby is not None:
                         self._standby.on_reply(message, reply, pause_s)
+                    self._probes_from = sent + _UNANSWERED_LEASES * reply.lease_ms / 1e3
                     source.handle_reply(reply, sent)
                     admitted()
                     if message.leaving and not reply.ranges:
@@ -228,7 +234,10 @@ class HeartbeatLoop:
     async def _ask(self, to: Address, message: Message, budget_s: float) -> Message:
         """Return the first reply, and keep listening in case the leader asks for a heartbeat."""
         await self._stop_listening()
-        loop = asyncio.get_running_loop()
+        endpoint, loop = self._cluster.endpoint, asyncio.get_running_loop()
+        if self._source.now() >= self._probes_from:
+            # Rule `heartbeats-need-replies`.
+            await endpoint.ask(to, GetServer(endpoint.new_request()), budget_s)
         first: asyncio.Future[Message] = loop.create_future()
 
         def take(reply: Message) -> bool:
@@ -238,7 +247,7 @@ class HeartbeatLoop:
                 self._due.set()
             return False
 
-        asking = self._cluster.endpoint.ask_parts(to, message, budget_s, _LISTEN_S, take)
+        asking = endpoint.ask_parts(to, message, budget_s, _LISTEN_S, take)
         listening = self._listening = background_task(loop, asking)
         await asyncio.wait((first, listening), return_when=asyncio.FIRST_COMPLETED)
         if not first.done():

@@ -12,13 +12,15 @@ from corfu.sequencer.handlers import group_coordinator
 from corfu.sequencer.state.directory import Directory
 from corfu.tools.lab.sim.clients.groups import STAGES, MemberHost
 from corfu.tools.lab.sim.draw import draw
+from corfu.tools.lab.sim.machine.network import PathFault
 from corfu.tools.lab.sim.options import GROUP_KINDS
 from corfu.tools.lab.sim.seed import simulate
 from corfu.tools.lab.workload.members import MemberOptions
 from tests.planted.bug import sim_options
 from tests.planted.streams import group_options
-from tests.sim.cluster import ClusterScenario
+from tests.sim.cluster import ClusterScenario, cluster_test
 from tests.sim.harness import passing_run
+from tests.sim.members import join, produce
 from tests.size import sized
 
 pytestmark = pytest.mark.sized
@@ -105,6 +107,20 @@ def test_leader_retransmits_a_lost_accept_during_continuous_confirmation_rounds(
         assert creating.done()
 
     ClusterScenario().play(test_body)
+
+
+@pytest.mark.rule("heartbeats-need-replies")
+@cluster_test(replicas=1)
+async def test_member_that_receives_nothing_loses_its_slots(world):
+    log, other = await world.log(), await world.log()
+    await log.stream("s").create()
+    async with join(other), join(log) as member:
+        await asyncio.sleep(2)
+        world.network.path_faults.append(PathFault([other.endpoint.address], outbound=False))
+        await produce(log, range(20), keys=20)
+        asyncio.get_running_loop().call_later(30, member.stop)
+        assert {int(record.data) async for record in member} == set(range(20))
+        world.network.heal()
 
 
 def test_simulate_replicas_whose_directories_differ_are_detected(monkeypatch):
