@@ -324,7 +324,8 @@ class BackupWriter:
 
     async def _attempt(self) -> RestorePoint:
         timeout_s, last = self._settings.timeout_s, self._last
-        self._progress("reading the directory")
+        # This is no progress, because an attempt that is overtaken begins again here.
+        self._show_progress("reading the directory")
         before = await fetch_snapshot(self._log, timeout_s)
         self._lease.limit_to(progress_of(before.directory).number)
         end = Offset(await self._log.tail(timeout=timeout_s))
@@ -594,6 +595,7 @@ class BackupWriter:
         deadline = self._log.endpoint.now() + timeout_s
         problem: Exception = UnavailableError(f"copy the archive: {NO_ARCHIVER}")
         while True:
+            is_refused = False
             for archiver in archive.archivers:
                 try:
                     return await read_file(self._log, archiver.address, file)
@@ -601,7 +603,7 @@ class BackupWriter:
                     text = f"copy the archive: the archiver at {archiver.address} did not answer"
                     problem = UnavailableError(text)
                 except StoreError as error:
-                    problem = error
+                    problem, is_refused = error, True
             if listed is not None:
                 addresses = [each.address for each in archive.archivers]
                 with suppress(BadFileError):
@@ -609,7 +611,7 @@ class BackupWriter:
             had_archivers = bool(archive.archivers)
             # `archive.status` would report the archive as off if a survey timed out.
             status = (await archive.report(self._log.endpoint.now() + timeout_s)).status
-            if had_archivers and status is not None and status.manifest != manifest:
+            if is_refused and status is not None and status.manifest != manifest:
                 raise _OvertakenError(
                     f"{problem}; files are replaced faster than they are copied: check that the "
                     "archivers are upgraded, and that their disks are less than 80 % full"
