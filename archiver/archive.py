@@ -82,6 +82,7 @@ from corfu.messages.overloads import (
     GetPartitionEnds,
     RunTaskStep,
 )
+from corfu.ports import answers_probe
 from corfu.types import Address, Offset, Range
 
 from .rebuild_handler import ManifestRebuildHandler
@@ -98,6 +99,7 @@ _LISTING_SHARE = 0.05
 _FAILURES = StoreError, UnavailableError, ConflictError
 
 _EVICTION = "eviction"
+_REACH_UNITS = "reach the storage units"
 """The task under which failed verifications are reported."""
 
 
@@ -391,10 +393,25 @@ class Archive:
         return True
 
     async def probe_peers(self) -> None:
-        """Find out when an unreachable archiver answers again, until cancelled."""
+        """Find out when an unreachable archiver or unit answers again, until cancelled."""
         while True:
             await self.copies.remote.probe_unreachable(self._problems.warn)
+            if self.tasks.has_failed_read:
+                await self._probe_units()
             await asyncio.sleep(self._settings.heartbeat_s)
+
+    async def _probe_units(self) -> None:
+        """Report a silent tail unit. The worker reassigns a failed read, which would hide it."""
+        cluster, timeout_s = self._log.archive.cluster, self._settings.heartbeat_s
+        await cluster.refresh()
+        layout = cluster.layout
+        for chain in filter(None, layout.open_segment.chains):
+            address = layout.unit(chain[-1]).address
+            if not await answers_probe(self._log.endpoint, address, timeout_s):
+                self._problems.failed(_REACH_UNITS, f"the unit at {address} does not answer")
+                return
+        self._problems.succeeded(_REACH_UNITS)
+        self.tasks.has_failed_read = False
 
     async def read_outlines(self) -> None:
         """Read the outlines that the manifest lacks before queries need them, until cancelled."""

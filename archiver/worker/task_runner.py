@@ -15,7 +15,7 @@ from corfu.archiver.files.follower import StateFollower, request_deadline
 from corfu.archiver.stores.settings import ArchiverSettings
 from corfu.archiver.stores.store import FileError
 from corfu.client.log_client import LogClient
-from corfu.errors import ConflictError
+from corfu.errors import ConflictError, UnavailableError
 from corfu.formats.archive_results import FileChunk
 from corfu.formats.compression import EntryCodec
 from corfu.messages import STATES_PER_MESSAGE_MAX
@@ -71,6 +71,7 @@ class TaskRunner:
 
     Attributes:
         started: The number of tasks that this process has begun.
+        has_failed_read: Set when the cluster has not answered a task's read of entries.
     """
 
     def __init__(
@@ -96,6 +97,7 @@ class TaskRunner:
         self._last_task = 0
         self._renewed_at = 0.0
         self.started = 0
+        self.has_failed_read = False
 
     @property
     def used_slots(self) -> int:
@@ -180,7 +182,11 @@ class TaskRunner:
         match step:
             case ReadRange():
                 task.cutter = Cutter(self._log, self._codec, self.checkpoints, self._settings)
-                return await task.cutter.read(await self._follower.current(), step)
+                try:
+                    return await task.cutter.read(await self._follower.current(), step)
+                except UnavailableError:
+                    self.has_failed_read = True
+                    raise
             case BuildCut():
                 built = await self._build_cut(task, step)
             case RewriteFiles():

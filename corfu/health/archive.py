@@ -101,7 +101,7 @@ def _archiver_problems(archive: ArchiveReport, archiver: ArchiverInfo) -> Iterat
     if (broken := archive.probes.get(archiver.address, 0)) is None:
         text = f"{name} does not answer this machine"
         yield Problem(ProblemCode.SERVER_UNREACHABLE, name, text, f"if it runs, {PATH_REMEDY}")
-    elif broken:
+    elif broken and not _is_explained(archive, broken):
         text = f"{name} cannot reach {broken} of the other archivers, which its log names"
         yield Problem(ProblemCode.LINK_BROKEN, name, text, "allow UDP between the archivers")
     if archiver.problem:
@@ -119,6 +119,13 @@ def _archiver_problems(archive: ArchiveReport, archiver: ArchiverInfo) -> Iterat
     elif not (archiver.problem or archive.has_every_file(archiver)):
         remedy = "if this lasts, check that it reaches the other archivers"
         yield Problem(lacks, name, f"{name} has not loaded the current manifest", remedy)
+
+
+def _is_explained(archive: ArchiveReport, broken: int) -> bool:
+    """Return True if this many broken links can all lead to archivers that reach no peer."""
+    peers = len(archive.probes) - 1
+    isolated = sum(each is None or each >= peers for each in archive.probes.values())
+    return broken < peers and broken <= isolated
 
 
 def _reported(code: ProblemCode, archiver: ArchiverInfo) -> Problem:
