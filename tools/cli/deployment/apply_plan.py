@@ -17,7 +17,7 @@ from corfu.cluster.placement import Chain, Replacement, UnitLocation, after_move
 from corfu.errors import UsageError
 from corfu.tools.cli.common.tables import counted
 from corfu.types import UnitId
-from corfu.version import is_previous_release
+from corfu.version import is_previous_release, is_too_old
 
 from .apply_chains import fill_chains, freeing_replacement, shortened
 from .apply_inventory import MEMBER_ROLES, Phase, Server, was_removed, with_joined
@@ -103,10 +103,11 @@ def check_access(plan: ClusterPlan, servers: Sequence[Server], status: ClusterSt
             f"these services have keys but no TLS: {_listed(bare)}. Set tls = true, or tls = false "
             "if the network itself is encrypted"
         )
-    if old := [name for name, e in status.members.items() if is_previous_release(e.version)]:
+    versions = {name: each.version or None for name, each in status.members.items()}
+    if old := [name for name, v in versions.items() if is_previous_release(v) or is_too_old(v)]:
         raise UsageError(
-            f"{old[0]} runs release 0.6, which lacks the generated options: first upgrade with "
-            "corfu deploy restart"
+            f"{old[0]} runs release 0.6 or an older one, which lacks the generated options: first "
+            "upgrade with corfu deploy restart"
         )
 
 

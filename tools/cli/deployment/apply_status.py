@@ -1,11 +1,17 @@
-"""The fields of `corfu status -o json` that `corfu deploy apply` uses. No I/O."""
+"""The fields of `corfu status -o json` that `corfu deploy` uses. No I/O.
+
+It runs that command on a server, which has the keys and may run an older release.
+"""
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from corfu.cluster.placement import Chain
+from corfu.health.problems import TOLERATED_BY_RESTARTS, Severity
+from corfu.refusals import reports_loss
 from corfu.types import UnitId
+from corfu.version import OLDEST_RELEASE, is_too_old, release_of
 
 
 class Member(Struct, frozen=True):
@@ -16,7 +22,22 @@ class Member(Struct, frozen=True):
     up: bool = True
     machine: str | None = None
     zone: str | None = None
-    version: str | None = None
+    version: str | UnsetType | None = UNSET
+    applied: int | None = None
+
+
+class Gateway(Struct, frozen=True):
+    """A running Kafka gateway."""
+
+    address: str
+    version: str | None
+
+
+class Finding(Struct, frozen=True):
+    """A problem or a note."""
+
+    code: str
+    severity: str
 
 
 class Segment(Struct, frozen=True):
@@ -33,11 +54,11 @@ class RetiredChain(Struct, frozen=True):
 
 
 class Wanted(Struct, frozen=True):
-    """The configured numbers of chains and copies."""
+    """The configured numbers of chains and copies. Releases before 0.5 print no minimum."""
 
     chains: int
     replicas: int
-    min_replicas: int
+    min_replicas: int = 1
 
 
 class Rebuild(Struct, frozen=True):
@@ -69,6 +90,7 @@ class Archiver(Struct, frozen=True):
     complete: bool
     missing_files: int = 0
     surplus_files: int | None = 0
+    version: str | None = None
 
 
 class ArchiveMember(Struct, frozen=True):
@@ -134,6 +156,12 @@ class ClusterStatus(Struct, frozen=True):
     idle_archive: IdleArchive | None = None
     has_archive: bool | None = None
     last_ids: dict[str, int] = {}
+    epoch: int = 0
+    gateways: tuple[Gateway, ...] = ()
+    can_upgrade: bool | None = None
+    problems: tuple[str, ...] = ()
+    findings: tuple[Finding, ...] | None = None
+    exposures: tuple[str, ...] = ()
 
     @property
     def is_complete(self) -> bool:
@@ -165,3 +193,47 @@ class ClusterStatus(Struct, frozen=True):
             *(chain for each in self.segments for chain in each.chains),
         )
         return {id_ for chain in chains for id_ in chain} | {each.unit for each in self.rebuilds}
+
+    @property
+    def obstacles(self) -> list[str]:
+        """The problems during which no server should be stopped. Release 0.6 has no codes."""
+        if self.findings is None:
+            return [each for each in self.problems if not reports_loss(each)]
+        codes = (each.code for each in self.findings if each.severity != Severity.NOTE.label)
+        pairs = zip(self.problems, codes, strict=True)
+        return [problem for problem, code in pairs if code not in TOLERATED_BY_RESTARTS]
+
+    @property
+    def servers(self) -> dict[str, Member]:
+        """The replicas and units by name, except drained units that have been stopped."""
+        stopped = {f"storage-{e.id}" for e in self.units if e.id in self.drained and not e.up}
+        return {name: each for name, each in self.members.items() if name not in stopped}
+
+    @property
+    def old_servers(self) -> list[str]:
+        """The running servers that are more than one release behind this program."""
+        versions = {name: each.version for name, each in self.servers.items() if each.up}
+        versions |= {f"gateway {each.address}": each.version for each in self.gateways}
+        if self.archive is not None:
+            versions |= {f"archiver {e.address}": e.version for e in self.archive.archivers}
+        # The status of releases 0.1 and 0.2 has no versions.
+        return [name for name, v in versions.items() if v is UNSET or is_too_old(v)]
+
+    @property
+    def upgrade_obstacle(self) -> str | None:
+        """Why the features of the previous release may be missing; None if they are enabled."""
+        version = next((each.version for each in self.replicas if each.id == self.leader), None)
+        release = release_of(version or None)
+        # A leader of a later release enables them itself, and `can_upgrade` means its own features.
+        if self.can_upgrade is False or (release is not None and release > OLDEST_RELEASE):
+            return None
+        if self.can_upgrade is None:
+            return (
+                "no leader reports whether the features of release 0.6 are enabled: wait until "
+                "corfu status shows a leader, and run this command again"
+            )
+        return (
+            "the cluster has not finished its upgrade to release 0.6: first run "
+            "`corfu sequencer upgrade` with that release's corfu, or upgrade with all servers "
+            "stopped (see docs/operate/upgrades.md)"
+        )

@@ -10,13 +10,12 @@ from typing import NamedTuple, Protocol, TypeVar
 import msgspec
 
 from corfu.errors import UnavailableError
-from corfu.health.problems import TOLERATED_BY_RESTARTS, Severity
 from corfu.health.summary import SILENT_MS
 from corfu.messages import REPORT_VALID_S
-from corfu.refusals import reports_loss
 from corfu.text.display import duration_text
 from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.version import OLDEST_RELEASE, is_too_old, release_of
+
+from .apply_status import ClusterStatus
 
 SERVERS = ("sequencer", "storage", "archiver")
 _CLIENTS = ("mirror", "backup", "console")
@@ -86,97 +85,16 @@ class Platform(Protocol):
         """Run a `corfu` command against the cluster, with admin rights."""
 
 
-class _Member(msgspec.Struct, frozen=True):
+class _Replica(msgspec.Struct, frozen=True):
     id: int
-    up: bool = False
     votes: bool = False
     applied: int | None = None
-    version: str | msgspec.UnsetType | None = msgspec.UNSET
-
-
-class _Process(msgspec.Struct, frozen=True):
-    """A gateway or an archiver."""
-
-    address: str
-    version: str | None
-
-
-class _Archive(msgspec.Struct, frozen=True):
-    archivers: list[_Process]
 
 
 class _Replicas(msgspec.Struct, frozen=True):
     """The fields of `corfu sequencer status -o json` that are used here."""
 
-    replicas: list[_Member]
-
-
-class _Finding(msgspec.Struct, frozen=True):
-    code: str
-    severity: str
-
-
-class _Exposures(msgspec.Struct, frozen=True):
-    exposures: Sequence[str] = ()
-
-
-class _Status(_Replicas, frozen=True):
-    """The fields of `corfu status -o json` that are used here. Old releases lack some."""
-
-    problems: list[str]
-    leader: int | None
-    epoch: int
-    units: list[_Member]
-    drained: list[int]
-    gateways: Sequence[_Process] = ()
-    archive: _Archive | None = None
-    can_upgrade: bool | None = None
-    findings: Sequence[_Finding] | None = None
-
-    @property
-    def obstacles(self) -> list[str]:
-        """The problems during which no server should be stopped. Release 0.6 has no codes."""
-        if self.findings is None:
-            return [each for each in self.problems if not reports_loss(each)]
-        codes = (each.code for each in self.findings if each.severity != Severity.NOTE.label)
-        pairs = zip(self.problems, codes, strict=True)
-        return [problem for problem, code in pairs if code not in TOLERATED_BY_RESTARTS]
-
-    @property
-    def servers(self) -> dict[str, _Member]:
-        """The replicas and units by name, except drained units that have been stopped."""
-        units = [each for each in self.units if each.up or each.id not in self.drained]
-        replicas = {f"sequencer-{each.id}": each for each in self.replicas}
-        return replicas | {f"storage-{each.id}": each for each in units}
-
-    @property
-    def old_servers(self) -> list[str]:
-        """The running servers that are more than one release behind this program."""
-        versions = {name: each.version for name, each in self.servers.items() if each.up}
-        versions |= {f"gateway {each.address}": each.version for each in self.gateways}
-        if self.archive is not None:
-            versions |= {f"archiver {e.address}": e.version for e in self.archive.archivers}
-        # The status of releases 0.1 and 0.2 has no versions.
-        return [name for name, v in versions.items() if v is msgspec.UNSET or is_too_old(v)]
-
-    @property
-    def upgrade_obstacle(self) -> str | None:
-        """Why the features of the previous release may be missing; None if they are enabled."""
-        version = next((each.version for each in self.replicas if each.id == self.leader), None)
-        release = release_of(version or None)
-        # A leader of a later release enables them itself, and `can_upgrade` means its own features.
-        if self.can_upgrade is False or (release is not None and release > OLDEST_RELEASE):
-            return None
-        if self.can_upgrade is None:
-            return (
-                "no leader reports whether the features of release 0.6 are enabled: wait until "
-                "corfu status shows a leader, and run this command again"
-            )
-        return (
-            "the cluster has not finished its upgrade to release 0.6: first run "
-            "`corfu sequencer upgrade` with that release's corfu, or upgrade with all servers "
-            "stopped (see docs/operate/upgrades.md)"
-        )
+    replicas: list[_Replica]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -203,7 +121,7 @@ class RollingRestart:
                 replica or unit has no service, or the cluster does not respond.
         """
         services = self.platform.services()
-        status = self.query(_Status, "status")
+        status = self.query(ClusterStatus, "status")
         if old := status.old_servers:
             raise CommandError(
                 f"these servers are older than release 0.6: {', '.join(old)}. Servers may be at "
@@ -269,7 +187,7 @@ class RollingRestart:
         expiry = self.now() + REPORT_VALID_S
         while True:
             has_expired = self.now() > expiry
-            found = self.wait(lambda: self.query(_Exposures, "status")).exposures
+            found = self.wait(lambda: self.query(ClusterStatus, "status")).exposures
             if has_expired or not found:
                 return found
             self.sleep(_STABLE_S)
@@ -309,8 +227,8 @@ class RollingRestart:
             raise CommandError(f"{service} has not started", Status.NO)
         return process
 
-    def _wait_until_healthy(self, restarted: Service | None = None) -> _Status:
-        def check() -> _Status:
+    def _wait_until_healthy(self, restarted: Service | None = None) -> ClusterStatus:
+        def check() -> ClusterStatus:
             process, first = restarted and self._process(restarted), self._healthy_status()
             self.sleep(_STABLE_S)
             if restarted and self._process(restarted) != process:
@@ -326,8 +244,8 @@ class RollingRestart:
 
         return self.wait(check)
 
-    def _healthy_status(self) -> _Status:
-        status = self.query(_Status, "status")
+    def _healthy_status(self) -> ClusterStatus:
+        status = self.query(ClusterStatus, "status")
         for problem in status.obstacles:
             if not any(each in problem for each in self.ignored):
                 raise CommandError(problem, Status.NO)

@@ -52,11 +52,14 @@ class FakePlatform:
         if "status" not in words:
             self.events.append(" ".join(words[1:3]))
             return self.on_maintenance()
-        member = {"up": True, "votes": True, "applied": 9} | self.version
+        member = {"address": "a:1", "up": True, "votes": True, "applied": 9} | self.version
         members = [member | {"id": id_} for id_ in (1, 2, 3)]
         members[1] |= self.replica_2
         status = {"leader": self.leader, "epoch": 1, "replicas": members, "drained": [7]}
-        status |= {"units": [*members[:2], {"id": 7}], "problems": [*self.problems, *self.down(2)]}
+        status |= {"cluster_id": "", "sync": "always", "segments": []}
+        status |= {"units": [*members[:2], member | {"id": 7, "up": False}]}
+        status |= {"wanted": {"chains": 1, "replicas": 2}}
+        status |= {"problems": [*self.problems, *self.down(2)]}
         return Output(0, json.dumps(status | self.more_status), "")
 
     def roll(self, release=None, skipped=(), ignored=()):
@@ -117,7 +120,9 @@ def test_cluster_that_is_two_releases_behind_is_refused_before_any_change(platfo
 
 def test_old_gateway_and_archiver_are_named_in_the_refusal(platform):
     processes = [{"address": "a:1", "version": RELEASE_5}, {"address": "b:1", "version": RELEASE_6}]
-    platform.more_status = {"gateways": processes, "archive": {"archivers": processes}}
+    archive = {"store": None, "paused": False, "copies_wanted": 2}
+    archive |= {"archivers": [each | {"complete": True} for each in processes]}
+    platform.more_status = {"gateways": processes, "archive": archive}
     with pytest.raises(CommandError, match=r"0\.6: gateway a:1, archiver a:1\. "):
         platform.roll("new")
 
