@@ -68,7 +68,7 @@ from .queries import QueryServer
 
 _FULL_SHARE = 0.8
 
-_DISK_WAIT_S = 2.0
+_DISK_WAIT_S = 1.0
 """Heartbeats pause once the disk has finished no work for this long.
 
 The leader waits another 5 s. The others then take over within a deletion's default timeout.

@@ -93,7 +93,7 @@ class CutPipeline:
             self._scheduler.release(cut.task)
 
     async def step(self) -> bool:
-        """Start the cuts that are due, and commit the first ones. Return True after a commit.
+        """Start the cuts that are due, and commit the first ones. Return True to continue at once.
 
         Raises:
             OutdatedError: The cuts must be planned again.
@@ -114,6 +114,9 @@ class CutPipeline:
         except CorfuError as error:
             self._failure = type(error)
             self.discard()
+            if isinstance(error, PeerFailedError):
+                # A deletion may be waiting, and the worker makes the next attempt itself.
+                return True
             raise
         if self._cuts and view.status.lag_s >= _GATEWAY_PATIENCE_S:
             raise UnavailableError(self._cuts[0][0].waits_for)

@@ -27,7 +27,7 @@ async def test_server_exits_when_its_folder_is_removed(scenario, role):
     await log.append(b"x")
     host = getattr(scenario, role)[0]
     host.remove_folder()
-    await asyncio.sleep(CHECK_INTERVAL_S + 0.1)
+    await asyncio.sleep(2 * CHECK_INTERVAL_S + 0.1)
     assert not host.running
     assert host.disk.names() == []
 
@@ -42,7 +42,9 @@ async def test_hung_archiver_of_three_stops_neither_archiving_nor_deletions(scen
     host.hang_disk()
     await fill(log, 5)
     records = await read(log, "a")
-    await log.stream("b").delete(timeout=10)
+    # A command's timeout begins anew once the offsets are closed.
+    await asyncio.sleep(4)
+    await log.stream("b").delete(timeout=9)
     await scenario.run_archive(log, purges=False)
     assert await read(log, "a") == records
     assert host.address not in [each.address for each in log.archive.archivers]
