@@ -175,7 +175,7 @@ class FileDisk:
     def check_folder(self, name: str) -> None:
         """See `Disk`."""
         if not _is_at(self._path, os.fstat(self._folder)):
-            raise FolderRemovedError("the data folder was removed or replaced while the server ran")
+            raise FolderRemovedError(f"{self._path} was removed or replaced while the server ran")
         gone = [] if (self._path / name).exists() else [name]
         for written, inode in self._written.copy().items():
             # Another thread forgets a file before it renames or removes it.
@@ -183,7 +183,7 @@ class FileDisk:
                 gone.append(written)
         if gone:
             raise FolderRemovedError(
-                f"the file {gone[0]} was removed from the data folder while the server ran"
+                f"{self._path / gone[0]} was removed or replaced while the server ran"
             )
 
     def total_bytes(self) -> int:

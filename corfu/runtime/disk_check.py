@@ -28,8 +28,8 @@ from corfu.runtime.driver import Driver
 
 CHECK_INTERVAL_S = 5.0
 
-WRITE_INTERVAL_S = 7.0
-"""A check includes a test write if nothing was written for this long: every second one, if idle."""
+_IDLE_INTERVAL_S = 7.0
+"""A server that commits nothing skips every second check, to save CPU time."""
 
 _NAME = "disk-check.tmp"
 
@@ -139,16 +139,20 @@ class CheckedDiskWorker:
             FolderRemovedError: The folder, its identity file or a file being written is gone.
         """
         self._journal, driver.disk_counts = journal, self._counts
-        tested_at = self._now()
+        checked_at, commits = self._now(), 0
         while True:
             await driver.sleep_coalesced(CHECK_INTERVAL_S)
             self._notice_commits()
-            error = await try_execute(self, CheckFolder(identity_name))
+            is_write_due = self._now() - checked_at >= _IDLE_INTERVAL_S or self._errno
+            has_committed, commits = commits != self._commits_seen, self._commits_seen
+            if not (has_committed or is_write_due):
+                continue
+            # A commit has already shown that the disk works.
+            writes = () if has_committed and not self._errno else _TEST_WRITE
+            checked_at = self._now()
+            error = await try_execute(self, CheckFolder(identity_name), *writes)
             if isinstance(error, FolderRemovedError):
                 raise error
-            is_due = self._now() - max(tested_at, self._committed_at) >= WRITE_INTERVAL_S
-            if error is None and (is_due or self._errno):
-                error, tested_at = await self.test_write(), self._now()
             self._errno = 0 if error is None else error.errno or errno.EIO
 
     async def test_write(self) -> OSError | None:

@@ -265,7 +265,7 @@ class ServerRun:
             return
         process.kill()
         if isinstance(failure, FolderRemovedError):
-            raise ExitError(f"{self._folder}: {failure}", STATUS_FOLDER) from failure
+            raise ExitError(str(failure), STATUS_FOLDER) from failure
         if isinstance(failure, OSError):
             # Never retry: after a failed fsync, the kernel may mark the lost pages as clean.
             text = f"{self._folder}: it cannot be written: {failure}"
