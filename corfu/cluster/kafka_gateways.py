@@ -32,12 +32,12 @@ def name_in_label(label: str) -> str:
 
 
 def stored_versions(cells: Iterable[Cell]) -> dict[str, str]:
-    """Return the reported versions by gateway name, oldest report first."""
+    """Return the versions that gateways of release 0.6 have stored, by gateway name."""
     value = next((cell.value for cell in cells if cell.name == VERSIONS_CELL), b"{}")
     try:
         return msgspec.json.decode(value, type=dict[str, _Version])
     except (msgspec.DecodeError, UnicodeDecodeError):
-        # Any writer can store a cell. The next gateway to start replaces an invalid value.
+        # Any writer can store a cell.
         return {}
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
 
-from corfu.cluster.kafka_gateways import listeners_in_label, name_in_label
+from corfu.cluster.kafka_gateways import listeners_in_label, name_in_label, stored_versions
 from corfu.cluster.placement import UnitLocation, location_of
 from corfu.messages import (
     NO_FINDINGS,
@@ -18,6 +18,7 @@ from corfu.messages import (
     MemberStatus,
     PulsarGatewayStatus,
     ReplicaFindings,
+    ServiceKind,
     ServiceReport,
     ServiceState,
     ServiceStatus,
@@ -83,9 +84,10 @@ class Probes:
 
 
 class KafkaGateway(NamedTuple):
-    """A running Kafka gateway, with the titles of its listeners if it reports them."""
+    """A running Kafka gateway, with its version and its listeners' titles if it reports them."""
 
     name: str
+    version: str | None
     listeners: tuple[str, ...]
     is_standby: bool
 
@@ -273,10 +275,23 @@ class ClusterStatus:
     @property
     def kafka_gateways(self) -> list[KafkaGateway]:
         """The Kafka gateways that the leader has heard from: members, and those on standby."""
-        labels = (each.label for each in self.gateways or () if each.label)
-        members = [KafkaGateway(name_in_label(e), listeners_in_label(e), False) for e in labels]
-        standby = [KafkaGateway(e.name, e.listeners, True) for e in self.running if e.is_standby]
-        return members + [e for e in standby if all(e.name != each.name for each in members)]
+        reports = [each for each in self.running if each.kind is ServiceKind.KAFKA]
+        stored = stored_versions(self.cells or ())
+
+        def version(name: str) -> str | None:
+            # A label has only the beginning of a long name.
+            return next((e.version for e in reports if e.name.startswith(name)), stored.get(name))
+
+        listeners = {each.name: each.listeners for each in reports if each.is_standby}
+        members = {
+            name_in_label(each.label): listeners_in_label(each.label)
+            for each in self.gateways or ()
+            if each.label
+        }
+        return [
+            KafkaGateway(name, version(name), titles, name not in members)
+            for name, titles in sorted((listeners | members).items())
+        ]
 
     @property
     def archivers(self) -> tuple[ArchiverInfo, ...]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from corfu.cluster.kafka_gateways import stored_versions
 from corfu.cluster.version_skew import package_version, skew_text
 from corfu.text.escaping import escape_name
 from corfu.types import Address
@@ -31,14 +30,12 @@ def server_versions(status: ClusterStatus) -> list[ServerVersion]:
     servers += sorted(
         ("unit", each.unit, each.address) for each in status.best.units if is_up(each)
     )
-    stored = stored_versions(status.cells or ())
-    gateways = sorted(each.name for each in status.kafka_gateways)
     return [
         *(
             ServerVersion(role, str(id_), package_version(status.counts.get(at, ())), at)
             for role, id_, at in servers
         ),
-        *(ServerVersion("gateway", name, stored.get(name)) for name in gateways),
+        *(ServerVersion("gateway", each.name, each.version) for each in status.kafka_gateways),
         *(
             ServerVersion("archiver", str(e.address), escape_name(e.version))
             for e in status.archivers

@@ -9,9 +9,8 @@ import random
 import socket
 from dataclasses import dataclass
 
-from corfu.errors import CorfuError
 from corfu.gateway.core.external_logins import ExternalLoginSettings
-from corfu.gateway.core.tasks import LOG, retry_until_available, run_until_first
+from corfu.gateway.core.tasks import LOG, run_until_first
 from corfu.gateway.hosting import (
     ClusterOptions,
     GatewayProcess,
@@ -22,7 +21,6 @@ from corfu.gateway.hosting import (
 )
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
-from corfu.gateway.kafka.broker.version_report import report_version
 from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
 from corfu.gateway.kafka.handlers.sasl import SaslSettings
 from corfu.gateway.kafka.preload import preload_codecs
@@ -147,10 +145,4 @@ async def _listen(
         for listener in bound:
             servers.callback((await listener.start(gateway)).close)
         process.announce_ready(f"gateway {broker.node}", log, bound[0].address, broker.stop)
-        try:
-            await retry_until_available(
-                log, lambda: report_version(log, broker.label, process.version)
-            )
-        except CorfuError as error:
-            LOG.warning("corfu status cannot show this gateway's version: %s", error)
         await report_certificates(log, {str(each.address): each.options.tls for each in bound})

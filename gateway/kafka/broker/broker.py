@@ -138,7 +138,9 @@ class Broker:
         self.cache_lease = CacheLease(log)
         plain = Listener(default_listener_name(tls=False), host, port, tls=False)
         self.listeners = tuple(listeners) or (plain,)
-        self.label = member_label(label or f"{host}:{port}", [e.title for e in self.listeners])
+        self.label = member_label(
+            label or str(Address(host, port)), [e.title for e in self.listeners]
+        )
         self.now = log.endpoint.now
         self.is_upgraded = False
         """Whether the cluster is known to have run `corfu sequencer upgrade`."""

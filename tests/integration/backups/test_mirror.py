@@ -33,7 +33,9 @@ def test_mirror_is_promoted_after_its_source_has_stopped(tmp_path):
                 ]
                 assert (own["phase"], own["lag_s"] < DEADLINE_S) == ("following", True)
         promoted = run_corfu("mirror", "promote", "east", cluster=west.cluster)
-        assert promoted.stdout.endswith(b"promoted\ngroup east.seller is ready\n"), promoted.stderr
+        assert promoted.stdout.endswith(b"be missing\ngroup east.seller is ready\n"), (
+            promoted.stderr
+        )
         assert json_of(west, "mirror", "show")[0]["is_promoted"]
         with copy.group("east.seller", streams=["east.carts"]) as member:
             assert next(iter(member)).data == b"3"

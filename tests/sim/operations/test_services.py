@@ -315,3 +315,15 @@ async def test_new_mirror_waits_for_its_streams_and_stores_nothing_meanwhile(eas
     await asyncio.sleep(11)
     assert await names(west) == []
     assert await MirrorMonitor(await west.log()).poll() == []
+
+
+@cluster_test()
+async def test_leader_that_ignores_heartbeats_stays_the_leader_of_their_client(world):
+    log = await world.log()
+    for host in world.replicas:
+        host.process.core._handlers[ServiceHeartbeat] = lambda *_: None
+    async with reporting(log, lambda: ServiceReport(ServiceKind.BACKUP, "b")):
+        for _ in range(100):
+            await asyncio.sleep(0.4)
+            assert log.internals.backend.cluster.leader == world.leader.address
+        assert log.tasks.oldest is None

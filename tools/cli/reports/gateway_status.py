@@ -5,7 +5,6 @@ from __future__ import annotations
 from msgspec.structs import asdict
 
 from corfu.client.directory.gateway_level import gateway_level
-from corfu.cluster.kafka_gateways import stored_versions
 from corfu.health.services import service_json
 from corfu.health.status import ClusterStatus
 from corfu.messages import KinesisGatewayStatus, PulsarGatewayStatus
@@ -14,7 +13,6 @@ from corfu.text.display import counted
 
 def gateways_json(status: ClusterStatus) -> dict[str, object]:
     """Return the gateway level, each gateway that the leader has heard from, and all services."""
-    versions = stored_versions(status.cells or ())
     return {
         "gateway_level": gateway_level(status.cells or ()),
         "gateways": [
@@ -22,7 +20,7 @@ def gateways_json(status: ClusterStatus) -> dict[str, object]:
                 "address": each.name,
                 "listeners": list(each.listeners),
                 "standby": each.is_standby,
-                "version": versions.get(each.name),
+                "version": each.version,
             }
             for each in status.kafka_gateways
         ],

@@ -3,10 +3,9 @@
 from dataclasses import replace
 
 import pytest
-from msgspec import structs
+from msgspec import json, structs
 
 from corfu.cluster.kafka_gateways import VERSIONS_CELL
-from corfu.gateway.kafka.state.versions import encode_versions
 from corfu.health.status import ServerSample
 from corfu.health.versions import version_problems
 from corfu.messages import (
@@ -54,7 +53,7 @@ def test_old_server_of_each_role_is_a_problem_with_a_remedy():
         servers=tuple(ServerSample("", each, {f"version_{RELEASE_0_5}": 1}) for each in old),
         archive=replace(archive, archivers=(archiver,)),
         gateways=(MemberStatus(1, "kafka:9092", None, 0, ()),),
-        cells=(Cell(VERSIONS_CELL, 1, encode_versions({"kafka:9092": RELEASE_0_5}, ())),),
+        cells=(Cell(VERSIONS_CELL, 1, json.encode({"kafka:9092": RELEASE_0_5})),),
         services=tuple(ServiceStatus(each, ServiceState.RUNNING) for each in reports),
     )
     problems = texts(version_problems(snapshot))
