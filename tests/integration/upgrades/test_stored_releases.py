@@ -68,17 +68,12 @@ def test_folder_that_the_last_release_has_used_without_an_upgrade_opens_whole(tm
     assert version_of(folder / "cluster") == 11
 
 
-def lacks_only_gateways(problems):
-    """Accept the problem that a stored cluster reports once its gateways' leases have expired."""
-    return all(each.startswith("no Kafka gateway is running") for each in problems)
-
-
 def test_folder_of_the_third_release_is_read_by_key_at_once_and_gains_indexes(tmp_path):
     folder = on_free_ports(unpacked("3368f5f5", tmp_path) / "cluster")
     # The archiver lacks this dictionary, so it cannot decode all entries.
     options = {"key": folder / "admin.key", "dictionary": tmp_path / "pages.dict"}
     with dev(folder) as cluster, corfu.sync.connect(cluster.cluster, **options) as log:
-        eventually(lambda: problems_of(cluster), lacks_only_gateways)
+        eventually(lambda: problems_of(cluster), lambda problems: not problems)
         records = list(log.scan(streams=log.streams()))
         first_keys = {each.stream: each.key for each in reversed(records) if each.key}
         assert len(first_keys) > 5
