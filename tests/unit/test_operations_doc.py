@@ -14,7 +14,7 @@ from corfu.storage_units import server as storage
 
 ROOT = Path(__file__).parents[2]
 LOG_MESSAGES = (ROOT / "docs" / "reference/log-messages.md").read_text()
-FOLDERS = ("archiver", "sequencer", "storage_units", "corfu/runtime")
+FOLDERS = ("archiver", "sequencer", "storage_units", "corfu/runtime", "corfu/client/tasks.py")
 
 LOG_FUNCTIONS = {"log", "_log", "_say", "_log_once", "_log_line", "tell", "write_line"}
 ALARM_FUNCTIONS = {"alarm", "Alarm", "SealProblem"}
@@ -24,7 +24,6 @@ PASSED_ON = {
     "text",
     "line",
     "str(error)",
-    "self._failures[task].text",
     "'; '.join((problem.text for problem in problems))",
 }
 """Expressions that forward the text of another call, which is checked separately."""
@@ -66,7 +65,7 @@ def _texts(node: ast.expr) -> Iterator[str]:
 def _logged() -> list[Logged]:
     found = []
     for folder in FOLDERS:
-        for path in sorted((ROOT / folder).rglob("*.py")):
+        for path in sorted((ROOT / folder).rglob("*.py")) or [ROOT / folder]:
             name = path.relative_to(ROOT).as_posix()
             if name in NOT_SERVING:
                 continue
