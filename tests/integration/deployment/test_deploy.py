@@ -27,6 +27,7 @@ from tests.integration.deployments import (
     needs_unshare,
     server,
 )
+from tests.integration.manual.pages import blocks
 from tests.integration.running import DEADLINE_S, ROOT, corfu, eventually, healthy_status
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
@@ -229,10 +230,15 @@ def test_compose_accepts_the_generated_file_and_expands_nothing_in_a_secret(tmp_
     description.write_text(f"copies = 1\n[machines]\na = {{{roles}}}")
     assert corfu("deploy", "init", str(description), "--platform=compose").returncode == 0
     (tmp_path / "clicks/a/s3.env").write_text("AWS_SECRET_ACCESS_KEY=ab$cd#ef\n")
+    (tmp_path / "clicks/a/compose.override.yaml").write_text(blocks("operate/deploy.md", "yaml")[0])
     argv = "docker-compose", "config", "--format=json"
     services = json.loads(subprocess.check_output(argv, cwd=tmp_path / "clicks/a"))["services"]
     # The output is a Compose file again, in which $$ stands for $.
     assert services["archiver-1"]["environment"]["AWS_SECRET_ACCESS_KEY"] == "ab$$cd#ef"
+    entrypoint = [each.replace("$$", "$") for each in services["sequencer-1"]["entrypoint"]]
+    command = services["sequencer-1"]["command"]
+    printed = subprocess.check_output([*entrypoint, "echo", *command], text=True)
+    assert printed.split() == [*command, "--set", "unit_dead_s=3"]
 
 
 @needs_unshare

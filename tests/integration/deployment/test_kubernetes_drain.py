@@ -5,6 +5,7 @@ import json
 import subprocess
 
 import pytest
+import yaml
 
 from tests.integration.deployment.kubernetes import (
     OLD_IMAGE,
@@ -72,6 +73,15 @@ def drain(cluster, node, seconds):
 def corfu(cluster, replica, *words):
     argv = cluster.in_pod(replica, "corfu", *words, "-o", "json")
     return json.loads(subprocess.run(argv, capture_output=True).stdout or "{}")
+
+
+def test_kustomization_of_the_manual_adds_an_option_to_the_replicas(tmp_path):
+    (file := tmp_path / "clicks.toml").write_text(SMALL)
+    program_output(None, *command("deploy", "init", file, "--platform", "kubernetes"))
+    (tmp_path / "clicks/kustomization.yaml").write_text(blocks("operate/deploy.md", "yaml")[1])
+    text = subprocess.check_output(["kubectl", "kustomize", tmp_path / "clicks"])
+    patched = [each for each in yaml.safe_load_all(text) if "unit_dead_s=3" in str(each)]
+    assert [each["metadata"]["name"] for each in patched] == ["clicks-sequencer"]
 
 
 def test_each_drain_of_the_manuals_cluster_finishes_and_a_second_one_waits(tmp_path):

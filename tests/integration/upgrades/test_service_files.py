@@ -197,7 +197,9 @@ def test_deployment_with_keys_keeps_running_and_is_degraded_until_it_has_tls(dep
             shutil.copy(file, deployment.machines / host / "corfu")
     succeeded(deployment.corfu("key", "gateway", "add", "gateway"))
     deployment.install()
-    deployment.wait_for(lambda status: len(status["gateways"]) == 2 and status["kinesis_gateways"])
+    deployment.wait_for(lambda status: len(status["gateways"]) == 2)
+    (log,) = deployment.machines.glob("*/run/corfu-kinesis@*.log")
+    eventually(lambda: "ready" in log.read_text())
     first, second = deployment.hosts
     services = [(first, "gateway", 9092), (second, "gateway", 9092)]
     services += [(first, "console", 9780), (second, "kinesis", 4567)]

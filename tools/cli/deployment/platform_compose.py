@@ -80,7 +80,9 @@ class Compose(Machines):
             "secrets": ["corfu.key"],
             "environment": {"CORFU_CLUSTER": cluster, "CREDENTIALS_DIRECTORY": self._SECRETS},
         }
-        services = {each.name: common | _SERVICE | self._service(each) for each in processes}
+        services: Document = {
+            each.name: common | _SERVICE | self._service(each) for each in processes
+        }
         formats = {
             f"format-{each.name}": common | _SETUP | self._format(each) | (_S3 if source else {})
             for each in processes
