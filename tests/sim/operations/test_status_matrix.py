@@ -1,8 +1,8 @@
 """Every kind of server and service, with every fault: the status names it, and only it.
 
 Clients do their ordinary work meanwhile, and a fault lasts for over a minute. The culprit must be
-named even if that work continues, unless `HARMLESS` has a reason. Work that has stalled for a
-minute always needs a problem. After the repair, the status and all work must recover unaided.
+named even if that work continues, unless `HARMLESS` has a reason, and then no work may stall for a
+minute. After the repair, the status and all work must recover by themselves.
 """
 
 import asyncio
@@ -52,11 +52,8 @@ AMBIGUOUS = {
 }
 """The cells whose problems may name the other end of a broken link instead. Work may stall."""
 
-SAMPLE = (
-    "replica-leader-frozen",
-    "kafka-leader-receives_nothing",
-    "backup-following-without_archivers",
-)
+SAMPLE = "kafka-leader-receives_nothing", "backup-following-without_archivers"
+"""The cells that `make test` runs."""
 
 
 class Cell(NamedTuple):
