@@ -32,7 +32,7 @@ from .deploy_plan import (
     zone_warnings,
 )
 from .deploy_restore import choose_restore, restore_in, restore_store
-from .deploy_steps import files_to_delete, next_steps
+from .deploy_steps import Instructions, files_to_delete
 from .reserve import reserve
 from .restart import restart
 
@@ -179,7 +179,7 @@ def init(
     if as_json:
         click.echo(json.dumps(_as_json(plan, placement, folder)))
     else:
-        click.echo("\n".join(next_steps(plan, placement, how, folder, source)))
+        click.echo("\n".join(Instructions(plan, placement, how, folder).lines(source)))
 
 
 def _mirror_lines(plan: ClusterPlan, how: str) -> list[str]:

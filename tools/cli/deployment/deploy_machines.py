@@ -15,8 +15,6 @@ from .deploy_plan import LOGIN_ROLES, ClusterPlan
 from .rolling_restart import SERVERS
 
 GATEWAY_KEY_FILE = "gateway.key"
-MIRROR_KEY_FILE = "mirror.key"
-"""The admin key of a machine's mirrors. `source_key_file` names the reader keys."""
 S3_ENVIRONMENT_FILE = "s3.env"
 """Holds the credentials for S3. The operator writes it; no generated file has them."""
 CONSOLE_TOKEN_FILE = "console-token.env"  # noqa: S105 - a file name

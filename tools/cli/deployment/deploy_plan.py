@@ -299,11 +299,6 @@ class Placement:
     pulsar: Mapping[int, Address] = field(default_factory=dict)
 
     @property
-    def has_gateways(self) -> bool:
-        """Whether there is a gateway of any protocol."""
-        return bool(self.gateways or self.kinesis or self.pulsar)
-
-    @property
     def cluster(self) -> str:
         """The cluster string that clients connect to."""
         return ",".join(str(each) for each in self.replicas.values())

@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from pathlib import Path
 
 import click
 import msgspec
@@ -23,7 +22,6 @@ from corfu.tools.cli.common.progress import progress_line
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.lifecycle.backup import open_backup
 from corfu.tools.cli.local.restoring import (
-    PAUSED_TEXT,
     RestoreEnd,
     plan_restore,
     plan_text,
@@ -130,19 +128,6 @@ async def choose_restore(
         restorer.first_offset,
         restorer.plan.newest.time_ms,
     )
-
-
-def restore_steps(source: RestoreSource, how: str, folder: Path, namespace: str) -> list[str]:
-    """Return the instructions that a restore adds to those of `corfu deploy init`."""
-    lines = [f"each server restores its share of {source.url} when it is first formatted"]
-    if not source.is_from_s3:
-        lines.append("  mount or copy that folder to the same path on every machine")
-    elif how == "kubernetes":
-        secret = f"create secret generic {folder.name}-s3 --from-env-file=s3.env"
-        lines.append(f"  write the AWS_* variables into s3.env: kubectl -n {namespace} {secret}")
-    else:
-        lines.append("  write the AWS_* variables into s3.env in the folder of every machine")
-    return [*lines, PAUSED_TEXT] if source.archivers else lines
 
 
 def restore_with(
