@@ -112,8 +112,14 @@ class ProblemCode(enum.Enum):
         return self.name.lower()
 
 
-TOLERATED_BY_RESTARTS = (ProblemCode.OFFSETS_LOST.label, ProblemCode.EXPOSED.label)
-"""Lost offsets do not come back, and the remedy for missing keys or TLS is itself a restart."""
+TOLERATED_BY_RESTARTS = tuple(
+    each.label
+    for each in (ProblemCode.OFFSETS_LOST, ProblemCode.EXPOSED, ProblemCode.DISK_DEGRADED)
+)
+"""The problems that waiting does not end, and during which no server or copy is missing.
+
+Lost offsets do not come back. Adding keys or TLS, or replacing a slow disk, itself needs a restart.
+"""
 
 
 @dataclass(frozen=True, slots=True)

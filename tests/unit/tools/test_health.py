@@ -368,3 +368,11 @@ def test_assess_advises_to_replace_a_replica_that_leads_alone() -> None:
         assess(ASKED, (replace(HEALTHY[0], replicas=unheard), alone, HEALTHY[2])).missing
     )
     assert "restored: stop it, and run corfu sequencer replace 2" in problem
+
+
+def test_slow_disk_is_a_problem_that_does_not_prevent_a_drain():
+    status = assess(ASKED, HEALTHY)
+    findings = ReplicaFindings(slow_commit_us=((status.best.units[0].unit, 90_000),))
+    status = status_with(status, findings=findings)
+    assert [each.code.label for each in status.problems] == ["disk_degraded"]
+    assert status.missing == ()
