@@ -41,10 +41,11 @@ groups:
         annotations:
           summary: Appends fail ({{ $labels.code }} of {{ $labels.subject }}, see corfu status)
       - alert: CorfuDegraded
-        expr: sum without (severity) (corfu_problem{severity="degraded"})
+        # Not by code: a server that keeps restarting changes its code faster than this fires.
+        expr: corfu_problems > 0
         for: 5m
         annotations:
-          summary: The log is degraded ({{ $labels.code }} of {{ $labels.subject }}, see corfu status)
+          summary: The log is degraded (problem count {{ $value }}, see corfu status)
       - alert: CorfuCopiesMisplaced
         expr: corfu_misplaced_chains > 0
         for: 15m

@@ -179,8 +179,8 @@ def archive_series(archivers, copies, wanted=3):
     }
 
 
-def problem_series(code, severity):
-    return {f'corfu_problem{{code="{code}",severity="{severity}",subject="cluster"}}': "1x20"}
+def problem_series(code, severity, values="1x20"):
+    return {f'corfu_problem{{code="{code}",severity="{severity}",subject="cluster"}}': values}
 
 
 def client_series(held, longest):
@@ -215,7 +215,12 @@ def kafka_series(lag, offsets):
         ({"corfu_reachable": "1x10 0x10"}, 'alertname="CorfuUnreachable",severity="critical"'),
         ({"corfu_live_chains": "1x10 0x10"}, 'alertname="CorfuNoLiveChain",severity="critical"'),
         (problem_series("cluster_full", "outage"), 'alertname="CorfuOutage",severity="critical"'),
-        (problem_series("unit_down", "degraded"), 'alertname="CorfuDegraded"'),
+        (
+            {"corfu_problems": "1x20"}
+            | problem_series("unit_down", "degraded", "1x3 stale 1x3 stale 1x3 stale 1x3")
+            | problem_series("unit_not_ready", "degraded", "_x4 1 stale _x3 1 stale _x3 1 stale"),
+            'alertname="CorfuDegraded"',
+        ),
         (problem_series("clock_skew", "note"), None),
         ({'up{job="corfu"}': "1x10 0x10"}, 'alertname="CorfuConsoleDown",severity="critical"'),
         (kafka_series("0+10x20", "0+10x20"), 'alertname="CorfuKafkaGroupBehind"'),
