@@ -92,18 +92,25 @@ async def collect_status(
         status, services=services, contacts=contacts, holes=holes, left=left, archive=archive
     )
     status = replace(status, other_servers=await _other_servers(client, status, before))
-    announced = {
-        "has_archive": archive,
-        "has_gateways": status.cells,
-        HOLDS_COUNTER: status.holds,
-        SERVICES_COUNTER: services,
-    }
-    if any(status.leader_with(counter) and found is None for counter, found in announced.items()):
+    if _lacks_a_reply(status):
         name = f"replica {status.best.replica}"
         text = f"the leader, {name}, has not answered all requests, so this report is incomplete"
         unread = Problem(ProblemCode.STATUS_INCOMPLETE, name, text, "run the command again")
         status = replace(status, read_problems=(*status.read_problems, unread))
     return checked(replace(status, at=client.driver.now(), unix_time=wall()))
+
+
+def _lacks_a_reply(status: ClusterStatus) -> bool:
+    """Return True if the leader has not sent its tail, or a report that its counters announce."""
+    announced = (
+        ("has_archive", status.archive),
+        ("archive_idle", status.idle_archivers),
+        ("has_gateways", status.cells),
+        (HOLDS_COUNTER, status.holds),
+        (SERVICES_COUNTER, status.services),
+    )
+    lacks_report = any(status.leader_with(name) and found is None for name, found in announced)
+    return lacks_report or (status.has_lost_leader and bool(status.leader_counts))
 
 
 def _running(status: ClusterStatus) -> list[Address]:

@@ -31,7 +31,7 @@ from corfu.types import Address, ClusterId, ReplicaId, UnitId
 from .archive_report import ArchiveReport
 from .departures import Departure
 from .problems import TOLERATED_BY_RESTARTS, Problem, ProblemCode, Severity
-from .summary import is_up
+from .summary import is_up, up_ids
 
 COMMIT_US = "commit_us"
 """Name of the server counter with the recent mean commit time, in microseconds."""
@@ -190,6 +190,11 @@ class ClusterStatus:
         return f"the leader, replica {self.unreachable_leader}, is unreachable from this machine"
 
     @property
+    def has_lost_leader(self) -> bool:
+        """Whether the leader has sent its status reply to `collect_status`, but then no tail."""
+        return self.leader is not None and self.tail is None
+
+    @property
     def best_address(self) -> Address | None:
         """The address of the replica that sent `best`, unless it has left the layout."""
         return next((each.address for each in self.replicas if each.id == self.best.replica), None)
@@ -256,6 +261,13 @@ class ClusterStatus:
             for unit in self.best.units
             if is_up(unit) and (counters := self.counts.get(unit.address))
         }
+
+    @property
+    def live_copies(self) -> tuple[int, int]:
+        """The fewest and the most units that are up in any chain with untrimmed offsets."""
+        up, best = up_ids(self.best) | self.reached, self.best
+        counts = [len(up.intersection(each)) for each in best.layout.chains_from(best.trim_mark)]
+        return min(counts, default=0), max(counts, default=0)
 
     @property
     def running(self) -> list[ServiceReport]:

@@ -134,12 +134,12 @@ class BacklogMonitor:
 
 async def _jobs_as_json(log: LogClient, queue: QueueReport) -> dict[str, object]:
     """Return the jobs that have run longest, and the failed ones that are due first."""
+    if not (queue.stats.running or queue.retried):
+        return {"running_jobs": [], "retrying_jobs": []}
     group = await GroupClient(log).find(queue.group.name) if queue.stats.running else None
     names: dict[int, str] = {each.member: each.label for each in group.members} if group else {}
-    view, now = (
-        await QueueTable(log.internals, queue.name, "skip").view(),
-        log.internals.wall_time(),
-    )
+    view = await QueueTable(log.internals, queue.name, "skip").view()
+    now = log.internals.wall_time()
     held = {at for worker in names for at in view.held.get(worker, ())}
     failed = ((job.due, at) for at, job in view.parked.items() if job.deliveries and at not in held)
     return {

@@ -27,6 +27,7 @@ from corfu.tools.cli.common.tls_options import (
     tls_cert_option,
     tls_key_option,
 )
+from corfu.tools.cli.gateways.gateway_options import require_packages
 
 if TYPE_CHECKING:
     from corfu.gateway.tls import TlsContext
@@ -126,12 +127,9 @@ async def _serve(
     *,
     allow_admin: bool,
 ) -> None:
-    try:
-        from .server import serve
-    except ImportError as error:
-        raise CommandError(
-            f"{error.name} is missing: pip install 'corfu-log[console]'", Status.USAGE
-        ) from error
+    require_packages("console", ("starlette", "uvicorn"))
+    from .server import serve
+
     address, replicas = endpoint.address, parse_addresses(cluster)
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     log = partial(click.echo, err=True)

@@ -67,7 +67,7 @@ _SIZES_FRESH_S = 10.0
 _ARCHIVED_SHOWN_MAX = 10
 
 _SHOWN_MAX = 200
-"""Most streams and groups in a state event, and about the most groups fetched per second."""
+"""Most streams and groups in a state, and about the most groups fetched per second."""
 
 
 class ClusterMonitor:
@@ -76,7 +76,7 @@ class ClusterMonitor:
     def __init__(self, cluster: str, dictionaries: tuple[bytes, ...] = ()) -> None:
         """Store the cluster string. Nothing is polled before the first request."""
         self.closing = asyncio.Event()
-        """Set at shutdown, to end the event streams of open pages."""
+        """Set at shutdown, to end the event streams."""
         self._poller = ClusterPoller(cluster, dictionaries)
         self._failure: tuple[float, CommandError | CorfuError] | None = None
         """The end time and the error of the last poll that failed."""
@@ -116,7 +116,9 @@ class ClusterMonitor:
             snapshots = self._poller.snapshots
             if not snapshots or time.monotonic() - snapshots[-1].at > _FRESH_S:
                 try:
-                    await self._poller.poll()
+                    if (await self._poller.poll()).has_lost_leader:
+                        # Otherwise each of the caller's next requests would wait for that leader.
+                        await self._poller.poll()
                 except (CommandError, CorfuError) as error:
                     self._failure = time.monotonic(), error
                     raise

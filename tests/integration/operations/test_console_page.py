@@ -80,6 +80,10 @@ async def test_seventh_tab_works_and_old_data_is_never_healthy(shared_cluster, p
             await shows(page, "#health", ["out of date"])
             await mentions(page, "#problems", "does not respond.*The last update was at")
         await shows(page, "#health", ["healthy"])
+        (replica,) = (e["pid"] for e in shared_cluster.processes if e["role"] == "sequencer")
+        with frozen(replica):
+            await shows(page, "#health", ["unreachable"])
+        await shows(page, "#health", ["healthy"])
 
 
 async def test_short_stall_of_a_client_is_listed_without_a_banner(shared_cluster, page):
@@ -144,6 +148,7 @@ async def test_address_holds_the_view_of_records(shared_cluster, page):
         with frozen(unit):
             await page.open(f"{url}/#/records?stream=paged")
             await shows(page, "#records-message", ["The records could not be read."])
+            await shows(page, "#copies", ["0 copies of each record"])
         await shows(page, "td.data", numbers(60, 36))
         await shows(page, "#records-problems p", [])
 

@@ -9,7 +9,15 @@ from rich.console import Console
 
 from corfu.admin.admin_client import AdminClient
 from corfu.errors import UnavailableError
-from corfu.messages import GetCells, GetDirectory, GetFeatures, GetFindings, GetServer, Inspect
+from corfu.messages import (
+    GetCells,
+    GetDirectory,
+    GetFeatures,
+    GetFindings,
+    GetServer,
+    GetTail,
+    Inspect,
+)
 from corfu.ports import UnansweredError
 from corfu.tools.cli.cluster import status, top
 from corfu.tools.cli.reports.polling import ClusterPoller
@@ -182,9 +190,23 @@ async def test_servers_whose_counters_have_no_version_are_too_old(world):
 @scenario_test(gateways=1, network=RELIABLE_NETWORK)
 async def test_leader_that_does_not_return_a_part_of_the_status_is_a_problem(scenario):
     await asyncio.sleep(4)
-    poller = Poller(scenario, ignored=dict.fromkeys(scenario.sequencers, (GetCells,)))
-    await poller.poll()
-    assert [each.code.label for each in poller.snapshot.problems] == ["status_incomplete"]
+    for request in (GetCells, GetTail):
+        poller = Poller(scenario, ignored=dict.fromkeys(scenario.sequencers, (request,)))
+        await poller.poll()
+        assert [each.code.label for each in poller.snapshot.problems] == ["status_incomplete"]
+
+
+@cluster_test(**CHAIN)
+async def test_copies_do_not_include_a_dead_unit_that_is_still_in_its_chain(world):
+    await (await world.log()).append(b"record")
+    poller = Poller(world)
+    for copies, victim in zip((2, 1, 0), (*world.units, None), strict=True):
+        await asyncio.sleep(4)
+        await poller.poll()
+        assert snapshot_json([poller.snapshot])["copies"] == {"least": copies, "most": copies}
+        if victim is not None:
+            victim.kill()
+    assert all(poller.snapshot.best.layout.open_segment.chains)
 
 
 @cluster_test(**CHAIN)

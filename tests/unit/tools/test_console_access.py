@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from typing import Any
 from urllib.parse import quote
 
 import pytest
+from click.testing import CliRunner
 
 from corfu.tools.console.actions import ActionRunner
 from corfu.tools.console.app import application
+from corfu.tools.console.command import console
 from corfu.tools.console.monitor import ClusterMonitor
 
 HOST = "log.example:9780"
@@ -176,3 +179,11 @@ def test_everything_is_served_under_a_policy_that_allows_no_other_host() -> None
     _, headers, _ = call("GET", "/", TOKEN)
     assert "default-src 'none'" in headers["content-security-policy"]
     assert "frame-ancestors 'none'" in headers["content-security-policy"]
+
+
+@pytest.mark.parametrize("module", ["uvicorn", "corfu.tools.console.server"])
+def test_only_a_missing_package_is_reported_as_a_missing_extra(module, monkeypatch):
+    monkeypatch.setitem(sys.modules, module, None)
+    result = CliRunner().invoke(console, ["--cluster", "127.0.0.1:1", "--listen", "127.0.0.1:0"])
+    assert result.exit_code
+    assert ("corfu-log[console]" in f"{result.output}{result.exception}") == (module == "uvicorn")

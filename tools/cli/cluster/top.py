@@ -104,15 +104,21 @@ class Viewport:
 
 
 def screen(
-    snapshots: Sequence[ClusterStatus], view: View, kafka: GatewaySnapshot | None = None
+    snapshots: Sequence[ClusterStatus],
+    view: View,
+    kafka: GatewaySnapshot | None = None,
+    error: str = "",
 ) -> RenderableType:
-    """Render the newest snapshot, with rates computed since the previous one."""
+    """Render the newest snapshot, with rates since the previous one, and a later poll's error."""
     after, state = snapshots[-1], snapshot_json(snapshots)
     before = snapshots[-2] if len(snapshots) > 1 else after
     leader = "no leader" if after.leader is None else f"replica {after.leader.replica} leads"
     health = ("degraded", "bold red") if after.problems else ("healthy", "bold green")
+    if error:
+        health = "out of date", "bold red"
     rebuilds = rebuilds_of(before.best, after.best, max(after.at - before.at, 1e-3))
     lines: list[RenderableType] = [
+        *([Text(error, "bold red")] if error else []),
         Text.assemble((f"epoch {state['epoch']}, {leader}: ", "bold"), health),
         Text(_appends(before, after)),
         Text(
@@ -324,10 +330,7 @@ async def _draw(poller: ClusterPoller, every_s: float, count: int | None) -> Non
     due = loop.time() + every_s
     with _keys(view, pressed), _full_screen(layout) as live:
         while not view.quit and count != 0:
-            messages = [Text(last_error, "bold red")] if last_error else []
-            layout["all"].update(
-                Viewport(Group(*messages, screen(poller.snapshots, view, kafka)), view)
-            )
+            layout["all"].update(Viewport(screen(poller.snapshots, view, kafka, last_error), view))
             paused = "  (paused)" if view.paused else ""
             keys = _KEYS if kafka is None else _KEYS_WITH_KAFKA
             layout["keys"].update(Text(keys + paused, "dim", no_wrap=True))

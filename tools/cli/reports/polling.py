@@ -121,7 +121,7 @@ class ClusterPoller:
         found = []
         if not status.highest("has_mirrors"):
             self.mirrors = []
-        elif status.leader is not None:
+        elif status.tail is not None:
             from corfu.tools.mirror.status import MirrorMonitor
 
             try:

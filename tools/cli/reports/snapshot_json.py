@@ -142,6 +142,7 @@ def _units_json(snapshot: ClusterStatus, rebuilds: Rebuilds) -> State:
             for state, is_old in [(unit_state(best, each), bool(chain_places(best, each.unit)))]
         ],
         "drained": list(best.drained),
+        "copies": dict(zip(("least", "most"), snapshot.live_copies, strict=True)),
         "segments": list(map(segment_json, best.layout.segments)),
     }
 

@@ -19,14 +19,13 @@ let pageHash = null;
 
 const copiesText = (count) => `${count} ${count === 1 ? "copy" : "copies"}`;
 
-function showCopies({ segments, archive, trimmed }) {
-  const lengths = segments.flatMap((each) => each.chains.map((chain) => chain.length));
-  const [least, most] = lengths.length ? [Math.min(...lengths), Math.max(...lengths)] : [0, 0];
+function showCopies({ copies: { least, most }, segments, archive, trimmed }) {
+  const longest = Math.max(...segments.at(-1).chains.map((chain) => chain.length));
   const hasEvicted = archive?.evicted_until > trimmed;
   const evicted = !hasEvicted ? "" : archive.store ? "; evicted ones are in object storage"
     : `; ${archive.copies === null ? "an unknown number" : copiesText(archive.copies)} of evicted ones`;
   $("copies").textContent = `${least === most ? "" : `${least} to `}${copiesText(most)} of each record${evicted}`;
-  $("copies").className = least < Math.max(2, most) ? "late" : "";
+  $("copies").className = least < Math.max(2, most, longest) ? "late" : "";
 }
 
 function showHealth(kind, text, problems, notes) {

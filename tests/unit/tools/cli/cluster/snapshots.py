@@ -31,8 +31,8 @@ def snapshot_at(at: float, tail: int | None, counts: Mapping[str, int] | None) -
     return replace(health, at=at, tail=tail_reply, servers=(server(counts),))
 
 
-def shown(before: ClusterStatus, after: ClusterStatus, *sections: str) -> str:
+def shown(before: ClusterStatus, after: ClusterStatus, *sections: str, error: str = "") -> str:
     console = Console(width=80)
     with console.capture() as captured:
-        console.print(screen(deque([before, after]), View(set(sections))))
+        console.print(screen(deque([before, after]), View(set(sections)), error=error))
     return captured.get()

@@ -109,3 +109,9 @@ def test_keys_toggle_sections_pause_and_quit() -> None:
     assert (view.sections, view.paused, view.quit) == ({"servers"}, True, False)
     view.press("q")
     assert view.quit
+
+
+def test_old_snapshot_is_not_shown_as_healthy_after_a_failed_poll():
+    old = snapshot_at(1.0, 300, {})
+    assert "leads: healthy" in shown(old, old)
+    assert "leads: out of date" in shown(old, old, error="no replica answers")
