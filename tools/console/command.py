@@ -15,6 +15,7 @@ from corfu.errors import UsageError
 from corfu.keys import Role
 from corfu.runtime.listen_check import listening
 from corfu.tools.cli.common.compression_options import dictionary_option
+from corfu.tools.cli.common.extras import require_packages
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import TIMEOUT_S, cluster_option, own_key, require_role
 from corfu.tools.cli.common.runner import run
@@ -27,7 +28,6 @@ from corfu.tools.cli.common.tls_options import (
     tls_cert_option,
     tls_key_option,
 )
-from corfu.tools.cli.gateways.gateway_options import require_packages
 
 if TYPE_CHECKING:
     from corfu.gateway.tls import TlsContext

@@ -19,6 +19,7 @@ from corfu.messages import KeyHash
 from corfu.tools.cli.common.arguments import TIME
 from corfu.tools.cli.common.common_options import CommonOptions, common_options, request_deadline
 from corfu.tools.cli.common.compression_options import dictionary_option
+from corfu.tools.cli.common.extras import require_packages
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import TIMEOUT_S, cluster_option, own_key, require_role
 from corfu.tools.cli.common.single_option import SingleOption
@@ -37,7 +38,6 @@ from .gateway_options import (
     address_options,
     advertised_address,
     listen_errors,
-    require_packages,
 )
 from .gateway_pulsar import pulsar
 from .gateway_release import release

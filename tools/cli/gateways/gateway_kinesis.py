@@ -10,6 +10,7 @@ from corfu.cluster.addresses import is_unspecified, parse_address, parse_address
 from corfu.keys import Role
 from corfu.places import OnLost
 from corfu.tools.cli.common.compression_options import dictionary_option
+from corfu.tools.cli.common.extras import require_packages
 from corfu.tools.cli.common.options import TIMEOUT_S, cluster_option, own_key, require_role
 from corfu.tools.cli.common.tls_options import (
     endpoint_of,
@@ -26,7 +27,6 @@ from .gateway_options import (
     address_options,
     listen_errors,
     on_lost_option,
-    require_packages,
 )
 
 KINESIS_PORT = 4567

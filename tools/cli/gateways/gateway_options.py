@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import importlib.util
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import click
@@ -63,15 +62,3 @@ def on_lost_option(rows: str) -> Callable[[Command], Command]:
         show_default=True,
         help=f"Choose what to do if trimmed or lost offsets may have held {rows}.",
     )
-
-
-def require_packages(extra: str, modules: Iterable[str]) -> None:
-    """Fail at startup if a module of an extra is missing, not when a client needs it."""
-    for name in modules:
-        try:
-            is_found = importlib.util.find_spec(name) is not None
-        except ModuleNotFoundError:
-            # The parent package of a dotted name is missing.
-            is_found = False
-        if not is_found:
-            raise CommandError(f"{name} is missing: pip install 'corfu-log[{extra}]'", Status.USAGE)

@@ -10,6 +10,7 @@ from corfu.keys import Role
 from corfu.places import OnLost
 from corfu.runtime.listen_check import tolerated
 from corfu.tools.cli.common.compression_options import dictionary_option
+from corfu.tools.cli.common.extras import require_packages
 from corfu.tools.cli.common.options import TIMEOUT_S, cluster_option, own_key, require_role, warn
 from corfu.tools.cli.common.single_option import SingleOption
 from corfu.tools.cli.common.tls_options import (
@@ -28,7 +29,6 @@ from .gateway_options import (
     advertised_address,
     listen_errors,
     on_lost_option,
-    require_packages,
 )
 from .login_options import LOGINS_HELP, LoginFlags, login_options
 from .oauth_options import OauthCommand

@@ -10,9 +10,8 @@ import click
 
 from corfu.errors import UsageError
 from corfu.gateway.core.identities import MappingRule
+from corfu.tools.cli.common.extras import require_packages
 from corfu.tools.cli.common.tls_options import PEM_FILE
-
-from .gateway_options import require_packages
 
 if TYPE_CHECKING:
     from corfu.gateway.core.tokens import TokenVerifier

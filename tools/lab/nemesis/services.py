@@ -17,7 +17,7 @@ from corfu.admin.archive_settings import (
 )
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
-from corfu.tools.cli.gateways.gateway_options import require_packages
+from corfu.tools.cli.common.extras import require_packages
 from corfu.tools.cli.local.dev import require_gateway_extras
 from corfu.tools.cli.local.local_cluster import SERVING_S_MAX, LocalCluster
 from corfu.tools.lab.history.gateways import Event, GatewayTotals, check_events, count_events

@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 
+from corfu.tools.cli.common.extras import require_packages
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.common.options import number_option, option, output_option
-from corfu.tools.cli.gateways.gateway_options import require_packages
 from corfu.tools.cli.local.dev import require_gateway_extras
 from corfu.tools.lab.bench.goals import MB
 from corfu.tools.lab.bench.index_gateways import GATEWAYS

@@ -10,9 +10,9 @@ from typing import Any
 
 import click
 
+from corfu.tools.cli.common.extras import require_packages
 from corfu.tools.cli.common.failure import STATUS_HELP
 from corfu.tools.cli.common.options import number_option, option, output_option
-from corfu.tools.cli.gateways.gateway_options import require_packages
 from corfu.tools.cli.gateways.gateway_pulsar import require_pulsar_extra
 from corfu.tools.lab.bench.goals import Figures, median_figures, side_by_side
 from corfu.tools.lab.bench.options import FOLDER, temporary_cluster_options, work_option
