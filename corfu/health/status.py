@@ -294,15 +294,16 @@ class ClusterStatus:
             # A label has only the beginning of a long name.
             return next((e.version for e in reports if e.name.startswith(name)), stored.get(name))
 
-        listeners = {each.name: each.listeners for each in reports if each.is_standby}
-        members = {
-            name_in_label(each.label): listeners_in_label(each.label)
-            for each in self.gateways or ()
-            if each.label
-        }
+        labels = [each.label for each in self.gateways or () if each.label]
+        # Members may share a name, because a label shortens it.
+        members = [(name_in_label(each), listeners_in_label(each), False) for each in labels]
+        names = {name for name, _, _ in members}
+        standby = [
+            (e.name, e.listeners, True) for e in reports if e.is_standby and e.name not in names
+        ]
         return [
-            KafkaGateway(name, version(name), titles, name not in members)
-            for name, titles in sorted((listeners | members).items())
+            KafkaGateway(name, version(name), titles, is_standby)
+            for name, titles, is_standby in sorted(members + standby)
         ]
 
     @property
