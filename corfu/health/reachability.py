@@ -13,11 +13,7 @@ from .problems import Problem, ProblemCode
 def reachability_problems(
     report: ServiceReport, peers: Sequence[ServiceReport]
 ) -> Iterator[Problem]:
-    """Yield what a running gateway cannot reach, and its addresses that `peers` cannot reach.
-
-    The latter counts only if the leader has acted on it: all gateways may advertise addresses that
-    are meant for another network.
-    """
+    """Yield what a running gateway cannot reach, and its addresses that `peers` cannot reach."""
     if (own := report.reachability) is None:
         return
     subject, effect = f"gateway {report.name}", ""
@@ -33,8 +29,7 @@ def reachability_problems(
         text = f"{title} reaches no archiver{effect or ', so it cannot read evicted records'}"
         yield Problem(ProblemCode.GATEWAY_CUT_OFF, subject, text, remedy)
     others = [e.reachability for e in peers if e.reachability is not None and e is not report]
-    silent = {each for other in others for each in other.silent_peers if each.member == own.member}
-    if own.is_excluded and silent:
+    if own.is_excluded and (silent := own.blocked_listeners(others)):
         addresses = escape_name(", ".join(sorted(str(each.address) for each in silent)))
         text = f"{title} takes no connection from other gateways at {addresses}{effect}"
         remedy = "check the firewall, and the address that it advertises"

@@ -34,6 +34,7 @@ def expected_service_problems(status: ClusterStatus) -> Iterator[Problem]:
 
 def service_problems(services: Sequence[ServiceStatus], contacts: Contacts) -> Iterator[Problem]:
     """Yield the services that are not running, make no progress, or cannot be reached."""
+    running = [each.report for each in services if each.state is ServiceState.RUNNING]
     for service in services:
         report = service.report
         if service.state is ServiceState.RUNNING:
@@ -42,7 +43,7 @@ def service_problems(services: Sequence[ServiceStatus], contacts: Contacts) -> I
                 remedy = "read its log, and restart it if this lasts"
                 yield Problem(ProblemCode.SERVICE_STALLED, subject_of(report), text, remedy)
             peers = [each.report for each in services if each.report.kind is report.kind]
-            yield from reachability_problems(report, peers)
+            yield from reachability_problems(report, [e for e in running if e.kind is report.kind])
             yield from _address_problems(report, peers, contacts)
         elif service.state is not ServiceState.UNKNOWN:
             text = f"{_title(report)} {state_text(service)}"

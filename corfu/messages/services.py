@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Sequence
 
 from msgspec import Struct
 
@@ -65,9 +66,10 @@ class UnfinishedTask(Struct, frozen=True):
 
 
 class PeerListener(Struct, frozen=True):
-    """An advertised address of the gateway with a member id."""
+    """An advertised address of the gateway with a member id, and its index in `addresses`."""
 
     member: MemberId
+    index: int
     address: Address
 
 
@@ -77,6 +79,8 @@ class Reachability(Struct, frozen=True):
     Attributes:
         member: Its id in its group; `NO_MEMBER` for a Kinesis gateway, which has no slots.
         silent_peers: The listeners of other gateways that take no connection from it.
+        reached_indexes: The indexes of the listeners at which some other gateway takes one;
+            None until its first probes of listeners have all had a result.
         is_excluded: The last `GatewayAdvice.is_excluded`, which a new leader continues from.
     """
 
@@ -84,7 +88,18 @@ class Reachability(Struct, frozen=True):
     reaches_units: bool = True
     reaches_archivers: bool = True
     silent_peers: tuple[PeerListener, ...] = ()
+    reached_indexes: tuple[int, ...] | None = None
     is_excluded: bool = False
+
+    def blocked_listeners(self, others: Sequence[Reachability]) -> set[PeerListener]:
+        """Return this gateway's listeners that no other reaches, although it reaches theirs.
+
+        If it does not reach theirs either, the addresses are meant for another network.
+        """
+        silent = [each.silent_peers for each in others if each.reached_indexes is not None]
+        own = (each for peers in silent[:1] for each in peers if each.member == self.member)
+        reached = self.reached_indexes or ()
+        return {e for e in own if e.index in reached and all(e in peers for peers in silent)}
 
 
 class GatewayAdvice(Struct, frozen=True):

@@ -27,7 +27,7 @@ _PROBE_S = 1.0
 """The timeout of a probe, and the interval between rounds after one has failed."""
 
 _ROUNDS_PER_FULL_ROUND = 3
-"""The other rounds probe only the units and what has failed, which keeps an idle gateway cheap."""
+"""The other rounds probe only the units and what has just failed, which keeps an idle gateway cheap."""
 
 _FAILURES_MIN = 4
 """Consecutive failed probes before a report. By then the leader has replaced a dead unit."""
@@ -42,15 +42,20 @@ class _Prober:
     It counts probes and not time, so a stall of this process is not mistaken for a failure.
     """
 
-    def __init__(self, answers: Callable[[Address], Awaitable[bool]], failures_min: int) -> None:
+    def __init__(
+        self, answers: Callable[[Address], Awaitable[bool | None]], failures_min: int
+    ) -> None:
+        """`answers` returns None for a probe that proves nothing."""
         self._answers, self._failures_min = answers, failures_min
         self.failures: dict[Address, int] = {}
+        self.reached: set[Address] = set()
 
     async def probe(self, addresses: Iterable[Address]) -> None:
         """Probe these addresses, and forget all others."""
         wanted = sorted(set(addresses))
-        answers = zip(wanted, await asyncio.gather(*map(self._answers, wanted)), strict=True)
-        self.failures = {each: self.failures.get(each, 0) + 1 for each, ok in answers if not ok}
+        answers = [*zip(wanted, await asyncio.gather(*map(self._answers, wanted)), strict=True)]
+        self.failures = {e: self.failures.get(e, 0) + 1 for e, ok in answers if ok is False}
+        self.reached = {each for each, ok in answers if ok}
 
     @property
     def unreachable(self) -> list[Address]:
@@ -76,7 +81,7 @@ class ReachabilityMonitor:
         self.is_excluded = False
         self.reaches_units = self._reaches_archivers = True
         self._log, self._membership = log, membership
-        self._is_running = False
+        self._is_running = self._has_probed_peers = False
         self._archiver_addresses: tuple[Address, ...] = ()
         self._peers: tuple[PeerListener, ...] = ()
         self._units = _Prober(self._unit_answers, _FAILURES_MIN)
@@ -88,12 +93,14 @@ class ReachabilityMonitor:
         """The results for the next heartbeat; None while the gateway wants no slots."""
         if not self._is_running:
             return None
-        silent = self._listeners.unreachable
+        silent, reached = self._listeners.unreachable, self._listeners.reached
+        indexes = {each.index for each in self._peers if each.address in reached}
         return Reachability(
             NO_MEMBER if self._membership is None else self._membership.member,
             self.reaches_units,
             self._reaches_archivers,
             tuple(each for each in self._peers if each.address in silent),
+            tuple(sorted(indexes)) if self._has_probed_peers else None,
             self.is_excluded,
         )
 
@@ -118,8 +125,8 @@ class ReachabilityMonitor:
                 work = [self._check_units(replay_backlog)]
                 if is_full or self._archivers.failures:
                     work.append(self._check_archivers())
-                if is_full or self._listeners.failures:
-                    work.append(self._listeners.probe(each.address for each in self._peers))
+                if is_full or self._listeners.is_undecided:
+                    work.append(self._check_listeners())
                 await (asyncio.gather(*work) if len(work) > 1 else work[0])
                 is_undecided = self._archivers.is_undecided or self._listeners.is_undecided
                 interval_s = _PROBE_S if is_undecided or self._units.failures else _INTERVAL_S
@@ -151,11 +158,16 @@ class ReachabilityMonitor:
         """Probe all live archivers. One is enough, because each answers any read."""
         addresses, prober = set(self._archiver_addresses), self._archivers
         await prober.probe(addresses)
-        if len(prober.failures) < len(addresses) or not addresses:
+        if prober.reached or not addresses:
             self._reaches_archivers, prober.failures = True, {}
         elif self._reaches_archivers and not prober.is_undecided:
             LOG.warning("cannot reach the archivers at %s", ", ".join(map(str, prober.failures)))
             self._reaches_archivers = False
+
+    async def _check_listeners(self) -> None:
+        addresses = [each.address for each in self._peers]
+        await self._listeners.probe(addresses)
+        self._has_probed_peers |= bool(addresses) and not self._listeners.is_undecided
 
     async def _unit_answers(self, address: Address) -> bool:
         endpoint = self._log.endpoint
@@ -170,9 +182,10 @@ class ReachabilityMonitor:
     async def _archiver_answers(self, address: Address) -> bool:
         return await answers_probe(self._log.endpoint, address, _PROBE_S)
 
-    async def _listener_answers(self, address: Address) -> bool:
-        """An unknown host counts as reached, since the name may be meant for another network."""
-        return self.probe_listener is None or not await self.probe_listener(address)
+    async def _listener_answers(self, address: Address) -> bool | None:
+        """An unknown host proves nothing, since the name may be meant for another network."""
+        error = None if self.probe_listener is None else await self.probe_listener(address)
+        return None if error is None else not error
 
 
 async def replay_backlog(

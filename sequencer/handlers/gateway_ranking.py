@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -83,10 +82,8 @@ class GatewayRanking:
 
 
 def _capabilities(reports: Mapping[str, Reachability]) -> dict[str, _Capability]:
-    """A listener counts as blocked if no other gateway reaches it."""
-    failures = Counter(each for report in reports.values() for each in set(report.silent_peers))
-    blocked = Counter(each.member for each, count in failures.items() if count >= len(reports) - 1)
-    return {
-        name: _Capability(each.reaches_units, -blocked[each.member], each.reaches_archivers)
-        for name, each in reports.items()
-    }
+    found = {}
+    for name, own in reports.items():
+        blocked = own.blocked_listeners([each for each in reports.values() if each is not own])
+        found[name] = _Capability(own.reaches_units, -len(blocked), own.reaches_archivers)
+    return found

@@ -230,11 +230,11 @@ class ServiceHandler:
         if now - self.mark_leading(now) < ALL_REPORTED_S:
             return None
         peers = tuple(
-            PeerListener(each.reachability.member, address)
+            PeerListener(each.reachability.member, index, address)
             for each in running
             if each.name != report.name and each.reachability and each.reachability.member
-            for address in each.addresses
-            if is_loopback(sender) or not is_loopback(address)
+            for index, address in enumerate(each.addresses)
+            if _is_meaningful(address, sender)
         )
         archivers = tuple(each.address for each in self._archivers(now))
         return GatewayAdvice(report.name in ranking.excluded, archivers, peers[:_PEERS_MAX])
@@ -305,9 +305,14 @@ def _as_reached(report: ServiceReport, sender: Address) -> ServiceReport:
     """Omit the addresses that mean nothing here. The sender's host names a wildcard address."""
     if report.addresses and is_unspecified(first := report.addresses[0]):
         report = replace(report, name=str(Address(sender.host, first.port)))
-    addresses = tuple(
-        each
-        for each in report.addresses
-        if not is_unspecified(each) and (is_loopback(sender) or not is_loopback(each))
-    )
+    addresses = tuple(each for each in report.addresses if _is_meaningful(each, sender))
     return replace(report, addresses=addresses)
+
+
+def _is_meaningful(address: Address, sender: Address) -> bool:
+    """Return False for a wildcard, and for a loopback address if `sender` is another machine.
+
+    A container with published ports often advertises `localhost`.
+    """
+    is_local = is_loopback(address) or address.host.lower().split(".")[-1] == "localhost"
+    return not is_unspecified(address) and (is_loopback(sender) or not is_local)

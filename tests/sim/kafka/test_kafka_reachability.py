@@ -9,8 +9,10 @@ from corfu.admin.services import read_services
 from corfu.formats.labels import SLOTS
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code
+from corfu.gateway.kafka.state.listeners import Listener
 from corfu.gateway.pulsar.service import PulsarTopicSettings
 from corfu.health.services import service_problems
+from corfu.tools.lab.sim.gateway.kafka_hosts import GatewayHost
 from corfu.tools.lab.sim.gateway.pulsar_hosts import PulsarHost
 from tests.health import texts
 from tests.sim import archived_topics
@@ -134,6 +136,44 @@ async def test_gateways_that_all_advertise_another_network_keep_their_slots(scen
         host.is_port_blocked = True
     await asyncio.sleep(40)
     assert (changes, await problems(scenario)) == ([], ())
+
+
+@pytest.mark.parametrize(("host", "delay_s"), [("localhost", 1), ("nat", 1), ("nat", 4)])
+@scenario_test(gateways=0)
+async def test_gateways_with_published_ports_keep_their_slots(scenario, monkeypatch, host, delay_s):
+    probes = []
+
+    async def probe_tcp(address):
+        probes.append(address)
+        if address == ("localhost", 9092):
+            # In each container, this is the gateway's own listener.
+            return ""
+        await asyncio.sleep(1.5 * (address.port == 9093))
+        return "no reply"
+
+    monkeypatch.setattr(scenario, "probe_tcp", probe_tcp)
+    for port in (9092, 9093):
+        scenario.gateways.append(gateway := GatewayHost(scenario, f"g{port}"))
+        gateway.listeners = (Listener("PLAINTEXT", host, port, False),)
+        gateway.start()
+        await asyncio.sleep(delay_s)
+    await asyncio.sleep(2)
+    changes = slot_changes(scenario)
+    await asyncio.sleep(30)
+    probes.clear()
+    await asyncio.sleep(30)
+    assert (changes, await problems(scenario)) == ([], ())
+    assert len(probes) <= 2 * 30 / 6
+
+
+@scenario_test(gateways=2)
+async def test_gateway_that_starts_gives_an_excluded_one_no_slots(scenario):
+    (blocked := scenario.gateways[0]).is_port_blocked = True
+    await asyncio.sleep(25)
+    GatewayHost(scenario, "new").start()
+    for _ in range(30):
+        assert not slots(blocked)
+        await asyncio.sleep(1)
 
 
 @scenario_test(gateways=2)

@@ -1,6 +1,7 @@
 """The ages of a service's tasks, and which unreachable addresses degrade a cluster."""
 
 import asyncio
+import select
 import socket
 
 import pytest
@@ -69,3 +70,17 @@ def test_probe_distinguishes_a_listening_port_from_a_bound_one():
         assert asyncio.run(probe_tcp(address)) == "Connection refused"
         own.listen()
         assert asyncio.run(probe_tcp(address)) == ""
+
+
+def test_probe_that_times_out_during_a_stall_of_its_process_finds_the_connection(monkeypatch):
+    async def stalled(_loop, probe, target):
+        probe.connect_ex(target)
+        select.select([], [probe], [], 5)
+        raise TimeoutError
+
+    monkeypatch.setattr(asyncio.SelectorEventLoop, "sock_connect", stalled)
+    with (
+        socket.create_server(("127.0.0.1", 0)) as own,
+        asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner,
+    ):
+        assert runner.run(probe_tcp(Address(*own.getsockname()))) == ""

@@ -9,12 +9,12 @@ from corfu.types import Address
 pytestmark = pytest.mark.rule("most-capable-lead")
 
 NO_UNITS, NO_ARCHIVERS = {"reaches_units": False}, {"reaches_archivers": False}
+REACHES = {"reached_indexes": (0,)}
 
 
 def misses(*members):
-    return {
-        "silent_peers": tuple(PeerListener(each, Address(f"g{each}", 9092)) for each in members)
-    }
+    silent = tuple(PeerListener(each, 0, Address(f"g{each}", 9092)) for each in members)
+    return {"silent_peers": silent, "reached_indexes": ()}
 
 
 def excluded(ranking, seconds, *fields):
@@ -32,10 +32,14 @@ def excluded(ranking, seconds, *fields):
         ((NO_UNITS, NO_ARCHIVERS), [1]),
         ((NO_UNITS, NO_UNITS), []),
         ((NO_UNITS,), []),
-        (({}, NO_ARCHIVERS | misses(1)), [1]),
-        (({}, NO_UNITS | misses(1)), [2]),
-        (({}, misses(1), misses(1)), [1]),
-        (({}, {}, misses(1, 2)), []),
+        ((REACHES, NO_ARCHIVERS | misses(1)), [1]),
+        ((REACHES, NO_UNITS | misses(1)), [2]),
+        ((REACHES, misses(1), misses(1)), [1]),
+        ((REACHES, REACHES, misses(1, 2)), []),
+        (({}, misses(1)), []),
+        (({"reached_indexes": (1,)}, misses(1)), []),
+        ((misses(2, 3), misses(1) | REACHES, misses(1) | REACHES), []),
+        ((REACHES, misses(1), {}), [1]),
         ((misses(2), misses(1)), []),
     ],
 )
