@@ -21,7 +21,7 @@ from corfu.archiver.stores.pacer import Pacer
 from corfu.archiver.stores.settings import REQUEST_TIMEOUT_S, ArchiverSettings
 from corfu.client.log_client import LogClient
 from corfu.errors import WireError
-from corfu.formats.archived_entry import NO_DETAILS, Row
+from corfu.formats.archived_entry import NO_DETAILS, Row, lost_rows
 from corfu.formats.compression import EntryCodec
 from corfu.formats.entry import headers_of
 from corfu.formats.labels import BatchLabel, batch_headers_bytes, batch_labels
@@ -112,7 +112,10 @@ class Cutter:
         async with aclosing(entries):
             async for values in entries:
                 for value in values:
-                    if value.state is not State.JUNK and (row := await self._row_of(value)):
+                    if value.state is State.LOST:
+                        self._rows += (rows := lost_rows(value.offset, value.offset_count))
+                        room -= ROW_COST_BYTES * len(rows)
+                    elif value.state is not State.JUNK and (row := await self._row_of(value)):
                         self._rows.append(row)
                         room -= _memory_bytes(row)
                     self._end = Offset(value.offset + 1)
@@ -123,8 +126,6 @@ class Cutter:
         """Return the row of a value; None for a part of a large append."""
         if value.state is State.TRIMMED:
             raise OutdatedError(f"the units have dropped offset {value.offset}")
-        if value.state is State.LOST:
-            return Row(value.offset, NO_DETAILS, b"")
         row = Row(value.offset, NO_DETAILS, value.records[0])
         headers = headers_of(row.entry)
         if not (is_main(headers) or is_part(headers)) or head_of_row(row)[1] is None:
@@ -191,7 +192,8 @@ class Cutter:
         Most of the gateways' entries need none. Waiting for them would request checkpoints forever.
         """
         rows = self._rows[bisect_left(self._rows, counted, key=attrgetter("offset")) :]
-        waiting = [row.offset for row in rows if self._awaits_checkpoint(row, state)]
+        # A cut must not end between the two rows of a lost range.
+        waiting = [row.first_offset for row in rows if self._awaits_checkpoint(row, state)]
         if not waiting:
             return self._end if state is not None else self._start
         is_first_request = not self._has_requested

@@ -197,4 +197,5 @@ def _last_copy_error(file: DataFile) -> StoreError:
 
 
 def _is_covered(row: Row, archived: Row | None) -> bool:
-    return archived is not None and bool(archived.entry or not row.entry)
+    is_single = row.first_offset == row.offset
+    return is_single and archived is not None and bool(archived.entry or not row.entry)

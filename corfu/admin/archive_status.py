@@ -137,8 +137,7 @@ async def read_loss(
 
 
 def _lost_range(row: Row, log_start: Offset) -> Range:
-    first = row.offset if row.details.lost_from is None else row.details.lost_from
-    return Range(max(first, log_start), Offset(row.offset + 1))
+    return Range(max(row.first_offset, log_start), Offset(row.offset + 1))
 
 
 async def lost_ranges(client: AdminClient, status: ClusterStatus) -> tuple[Range, ...]:

@@ -358,7 +358,8 @@ class LogClient(Log):
         """Yield the units' values of a range below the tail. For archivers and backups.
 
         The only record of a DATA value is its whole entry, as it is stored. Of the offsets that
-        were trimmed or evicted, only some are listed, as TRIMMED.
+        were trimmed or evicted, only some are listed, as TRIMMED. A long lost range ends with a
+        `GapEnd`.
         """
         self.internals.enter()
         return self._backend.scan_stored(start, end, self.internals.timeout_seconds(timeout))

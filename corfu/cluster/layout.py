@@ -206,12 +206,15 @@ def merged(segments: tuple[Segment, ...]) -> tuple[Segment, ...]:
     return tuple(result)
 
 
-def with_skip(segments: Sequence[Segment], skipped: Range) -> tuple[Segment, ...]:
-    """Cut a range out of the open segment, whose chains continue after it."""
+def with_skip(
+    segments: Sequence[Segment], skipped: Range, *, is_lost: bool = False
+) -> tuple[Segment, ...]:
+    """Cut a skipped or lost range out of the open segment, whose chains continue after it."""
     *closed, last = segments
     assert last.start <= skipped.start <= skipped.end
     before, after = replace(last, end=skipped.start), replace(last, start=skipped.end)
-    return merged((*closed, before, Segment(*skipped, ()), after))
+    gap = Segment(*skipped, ((),) * len(last.chains) if is_lost else ())
+    return merged((*closed, before, gap, after))
 
 
 def segments_in(segments: Sequence[Segment], start: Offset, end: Offset) -> Sequence[Segment]:

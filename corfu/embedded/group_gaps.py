@@ -13,7 +13,7 @@ from corfu.embedded.catalog import SegmentCatalog
 from corfu.embedded.context import LocalContext
 from corfu.embedded.groups import LocalGroup
 from corfu.embedded.row_reader import RowReader
-from corfu.embedded.rows import first_offset, stream_sizes
+from corfu.embedded.rows import stream_sizes
 from corfu.errors import UnavailableError
 from corfu.formats.filters import Filter
 from corfu.messages import UNKNOWN_STREAM
@@ -84,5 +84,5 @@ async def _record_offsets(
         for row in filter(None, map(catalog.without_deleted, rows)):
             if not wanted.isdisjoint(stream_sizes(row, catalog.codec)):
                 # A lost row stands for several offsets.
-                yield first_offset(row)
+                yield row.first_offset
                 yield row.offset

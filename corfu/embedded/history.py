@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 
 from corfu.api.backend import ReplacedRecords, ScanRules, TombstoneCheck
 from corfu.embedded.row_reader import RowReader
-from corfu.embedded.rows import first_offset, time_us_of, value_of
+from corfu.embedded.rows import time_us_of, value_of
 from corfu.errors import MissedTombstoneError, TrimmedError
 from corfu.formats.archived_entry import Row
 from corfu.formats.filters import Filter
@@ -80,8 +80,8 @@ class HistoryScan:
 
     def _decode(self, rows: list[Row]) -> Iterator[Value]:
         for row in filter(None, map(self._catalog.without_deleted, rows)):
-            if first_offset(row) < row.offset:
-                yield Value(first_offset(row), State.LOST)
+            if row.first_offset < row.offset:
+                yield Value(row.first_offset, State.LOST)
             yield value_of(row, self._catalog.codec)
 
     def _check_deletions(self, at: Offset) -> None:

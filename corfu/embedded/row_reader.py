@@ -15,7 +15,7 @@ from corfu.embedded.catalog import SegmentCatalog
 from corfu.embedded.index import LocalIndex
 from corfu.embedded.large import joined_row
 from corfu.embedded.manifest import PendingErasure, key_digest
-from corfu.embedded.rows import OpenRow, first_offset, lost_row, stream_sizes, value_of
+from corfu.embedded.rows import OpenRow, lost_row, stream_sizes, value_of
 from corfu.embedded.segment import BLOCK_ROWS_MAX, LocalSegment, SegmentBlock
 from corfu.embedded.store import LocalStore
 from corfu.formats.archived_entry import NO_DETAILS, Row, decode_rows
@@ -248,9 +248,9 @@ class RowReader:
                 rows.append(lost_row(block.first, block.last))
         last = Offset(end - 1)
         return [
-            row if row.entry else lost_row(max(start, first_offset(row)), min(last, row.offset))
+            row if row.entry else lost_row(max(start, row.first_offset), min(last, row.offset))
             for row in rows
-            if start <= row.offset and first_offset(row) < end
+            if start <= row.offset and row.first_offset < end
         ]
 
 

@@ -43,11 +43,6 @@ def lost_row(first: Offset, last: Offset) -> Row:
     return Row(last, EntryDetails(lost_from=first), b"")
 
 
-def first_offset(row: Row) -> Offset:
-    """Return a row's offset, or the first one of a lost range."""
-    return row.offset if row.details.lost_from is None else row.details.lost_from
-
-
 def time_us_of(row: Row) -> int:
     """Return the append time of a row, or 0 if it is lost."""
     return joined_head(row.entry)[0] if row.details.is_joined else timestamp_us_of(row.entry)

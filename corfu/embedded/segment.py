@@ -19,7 +19,7 @@ from msgspec import Struct, msgpack
 from xxhash import xxh3_64, xxh3_64_intdigest
 
 from corfu.embedded.manifest import SegmentFile, segment_name
-from corfu.embedded.rows import first_offset, time_us_of
+from corfu.embedded.rows import time_us_of
 from corfu.fastpath import native
 from corfu.formats.archived_entry import Row
 from corfu.messages import UNKNOWN_STREAM
@@ -164,7 +164,7 @@ class SegmentEncoder:
         time_us = time_us_of(row)
         for stream, size in sizes.items():
             if (known := self._streams.get(stream)) is None:
-                first = first_offset(row)
+                first = row.first_offset
                 self._streams[stream] = StreamSummary(first, row.offset, size, time_us, time_us)
             else:
                 known.last, known.size = row.offset, known.size + size
@@ -212,7 +212,7 @@ class SegmentEncoder:
             for part in (row.encode_prefix(), row.entry):
                 digest.update(part)
                 self._append(part)
-        contents = first_offset(rows[0]), rows[-1].offset, max(map(time_us_of, rows))
+        contents = rows[0].first_offset, rows[-1].offset, max(map(time_us_of, rows))
         extent = position, self._size - position, digest.intdigest()
         self._blocks.append(SegmentBlock(*contents, self.rows - len(rows), *extent))
 

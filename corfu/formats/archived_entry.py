@@ -84,7 +84,7 @@ class EntryDetails(Struct, frozen=True, array_like=True, gc=False):
         deltas: For a sparse entry with spans, each record's Kafka offset relative to its span.
         tombstones: The compacted streams that have a tombstone in the entry. Each has the cluster
             time since which no earlier record of those keys is left, or 0.
-        lost_from: For the last offset of an abandoned file, the file's first offset.
+        lost_from: For the last offset of an abandoned file or a long lost range, its first offset.
         lost_streams: The streams of an abandoned file; None if any stream may have lost records.
     """
 
@@ -152,6 +152,11 @@ class Row(NamedTuple):
     details: EntryDetails
     entry: bytes
 
+    @property
+    def first_offset(self) -> Offset:
+        """The row's offset, or the first one of its lost range."""
+        return self.offset if self.details.lost_from is None else self.details.lost_from
+
     def encode(self) -> bytes:
         """Return the row's bytes."""
         return self.encode_prefix() + self.entry
@@ -176,6 +181,12 @@ class Row(NamedTuple):
         if isinstance(details, ReducedDetails):
             return ReducedValue.of(value, details.whole_bytes)
         return value
+
+
+def lost_rows(last: Offset, count: int) -> list[Row]:
+    """Return the rows of `count` lost offsets that end with `last`. One file must get all."""
+    first = Row(Offset(last + 1 - count), NO_DETAILS, b"")
+    return [first] if count == 1 else [first, Row(last, EntryDetails(lost_from=first.offset), b"")]
 
 
 def decode_rows(data: bytes | memoryview) -> Iterator[Row]:

@@ -55,17 +55,22 @@ class UnitLoader:
         self._store.raise_marks(*offsets)
         self._store.put_other(closed_record(offsets.end))
 
-    def add(self, offset: Offset, entry: bytes | None) -> None:
-        """Store the chain's next entry, or with None, record that its offset is LOST."""
+    def add(self, offset: Offset, entry: bytes) -> None:
+        """Store the chain's next entry."""
         self._add_junk(offset)
         self._next = Offset(offset + self._step)
-        self._make_room(offset, len(entry or b""))
-        if entry is None:
-            self._store.put_lost([Range(offset, Offset(offset + 1))])
-            return
+        self._make_room(offset, len(entry))
         # The units of a chain must agree on the id, and may be loaded on different machines.
         entry_id = EntryId(self._identity.cluster + (offset + 1).to_bytes(8))
         self._store.put_data(offset, Epoch(0), entry_id, Digest(xxh3_64_intdigest(entry)), entry)
+
+    def add_lost(self, lost: Range) -> None:
+        """Record that the next offsets are LOST, if this chain has any of them."""
+        if (first := Offset(lost.start + (self._next - lost.start) % self._step)) < lost.end:
+            self._add_junk(first)
+            self._next = Offset(lost.end + (first - lost.end) % self._step)
+            self._make_room(first, 0)
+            self._store.put_lost([lost])
 
     def finish(self, *, required: bool) -> None:
         """Make the folder durable and ready to start. With `required`, the unit requires keys."""

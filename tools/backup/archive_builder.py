@@ -18,7 +18,7 @@ from corfu.archiver.files.manifest import CompactionProgress, DataFile, Manifest
 from corfu.archiver.stores.settings import ArchiverSettings
 from corfu.archiver.stores.store import ArchiveStore
 from corfu.archiver.worker.large_rows import large_row
-from corfu.formats.archived_entry import NO_DETAILS, Row
+from corfu.formats.archived_entry import NO_DETAILS, Row, lost_rows
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.value import Value
 from corfu.scans.large_reader import join
@@ -93,11 +93,11 @@ class ArchiveBuilder:
         rows: list[Row] = []
         size = 0
         async for row in self._entry_rows(end):
-            rows.append(row)
-            size += len(row.entry) + _ROW_COST_BYTES
-            if size >= _SETTINGS.file_bytes:
+            if size >= _SETTINGS.file_bytes and row.first_offset == row.offset:
                 await add(rows)
                 rows, size = [], 0
+            rows.append(row)
+            size += len(row.entry) + _ROW_COST_BYTES
         await add(rows)
 
     async def _entry_rows(self, end: Offset) -> AsyncGenerator[Row, None]:
@@ -105,8 +105,11 @@ class ArchiveBuilder:
         async for row in rows_in(self._store, self._plan.entries, self._plan.point.archived, end):
             if parts_of_row(row):
                 yield await self._joined(row)
+            elif row.entry is None:
+                for lost in lost_rows(row.offset, row.length):
+                    yield lost
             elif not is_part_row(row):
-                yield Row(row.offset, NO_DETAILS, row.entry or b"")
+                yield Row(row.offset, NO_DETAILS, row.entry)
 
     async def _joined(self, main: EntryRow) -> Row:
         async def read(offset: Offset) -> Value:

@@ -9,7 +9,8 @@ from __future__ import annotations
 import re
 import struct
 import zlib
-from collections.abc import Iterable, Iterator
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple, TypeVar
 
 from msgspec import DecodeError, Struct, msgpack
@@ -20,7 +21,7 @@ from corfu.errors import UsageError
 from corfu.messages import StoredFile
 from corfu.sequencer.state.directory import Directory
 from corfu.text.display import exact_time_text
-from corfu.types import ClusterId, Offset, Range
+from corfu.types import OFFSET_MAX, ClusterId, Offset, Range
 
 PREFIX = "backup-"
 """Starts every name, so that a backup and an archive in one place leave each other alone."""
@@ -56,7 +57,7 @@ class EntryFile(Struct, frozen=True):
     """A file with the units' entries in `[start, end)`. The offsets that it omits hold junk.
 
     `large` has a pair for each large append: its main entry's offset, and the end of its parts.
-    `lost` repeats the offsets that the file marks as LOST.
+    `lost` has the LOST offsets. The file has rows for at least the ends of each such range.
     """
 
     stored: StoredFile
@@ -168,10 +169,19 @@ class IndexName(NamedTuple):
 
 
 class EntryRow(NamedTuple):
-    """An offset with its entry, as the units store it. The entry is None if the offset is LOST."""
+    """An offset with its entry, as the units store it. The entry is None if the offset is LOST.
+
+    The row of a lost range stands for `length` offsets, which end with `offset`.
+    """
 
     offset: Offset
     entry: bytes | None
+    length: int = 1
+
+    @property
+    def offsets(self) -> Range:
+        """The offsets that the row stands for."""
+        return Range(Offset(self.offset + 1 - self.length), Offset(self.offset + 1))
 
 
 def is_listed_kind(name: str) -> bool:
@@ -260,7 +270,9 @@ def encode_entries(
 ) -> tuple[StoredFile, bytes]:
     """Return the file of the rows from `start` on, and its content."""
     parts = [_HEAD.pack(_ENTRIES_MAGIC, _VERSION)]
-    for offset, entry in rows:
+    for offset, entry, length in rows:
+        if length > 1:
+            parts.append(_ROW.pack(offset + 1 - length, _LOST))
         parts += _ROW.pack(offset, _LOST if entry is None else len(entry)), entry or b""
     data = b"".join(parts)
     return _named(cluster, f"-{start:019}", "entries", data), data
@@ -268,14 +280,20 @@ def encode_entries(
 
 async def read_entries(store: ArchiveStore, file: EntryFile) -> Iterator[EntryRow]:
     """Read the rows of a file, in log order. Raises BackupFileError."""
-    return _rows(_body(file.stored.name, await read_checked(store, file.stored), _ENTRIES_MAGIC))
+    body = _body(file.stored.name, await read_checked(store, file.stored), _ENTRIES_MAGIC)
+    return _rows(body, file.lost)
 
 
-def _rows(body: bytes) -> Iterator[EntryRow]:
-    at = 0
+def _rows(body: bytes, lost: Sequence[Range]) -> Iterator[EntryRow]:
+    at, start = 0, 0
     while at < len(body):
         offset, length = _ROW.unpack_from(body, at)
         at += _ROW.size
         entry = None if length == _LOST else body[at : at + length]
         at += len(entry or b"")
-        yield EntryRow(offset, entry)
+        first = offset
+        if entry is None and (index := bisect_right(lost, (offset, OFFSET_MAX))):
+            own = lost[index - 1]
+            first = max(start, own.start) if offset < own.end else offset
+        yield EntryRow(offset, entry, offset + 1 - first)
+        start = offset + 1

@@ -15,7 +15,7 @@ from corfu.archiver.files.entries import describe, head_of_row
 from corfu.archiver.files.manifest import PartitionKey
 from corfu.archiver.stores.store import ArchiveStore
 from corfu.errors import MissingCodecError, WireError
-from corfu.formats.archived_entry import NO_DETAILS, Row, TransactionSpan
+from corfu.formats.archived_entry import NO_DETAILS, Row, TransactionSpan, lost_rows
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.generations import stream_of
 from corfu.formats.labels import BATCH_COPY, BATCH_TRANSACTIONAL, batch_labels
@@ -67,8 +67,13 @@ async def _later_rows(
     directory, codec = await read_image(store, plan.later.image), EntryCodec(Compression())
     streams = InternalStreams(*(directory.stream_id(n) or StreamId(-1) for n in INTERNAL_STREAMS))
     async for each in rows_in(store, plan.entries, plan.evicted.end, end):
-        row = _as_row(each)
-        if describe(row, codec)[0][0][0] not in (streams.notes, streams.checkpoints):
+        if each.entry is None:
+            for row in lost_rows(each.offset, each.length):
+                yield row
+        elif describe(row := _as_row(each), codec)[0][0][0] not in (
+            streams.notes,
+            streams.checkpoints,
+        ):
             yield row
 
 

@@ -7,6 +7,7 @@ separately, each on its own machine.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from heapq import nlargest
 
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
@@ -16,6 +17,7 @@ from corfu.archiver.files.manifest import MANIFEST, DataFile, Manifest, stored_f
 from corfu.archiver.files.placement import FilePlacement
 from corfu.archiver.stores.identity import IDENTITY_NAME, ArchiverIdentity
 from corfu.archiver.stores.store import ArchiveStore
+from corfu.client.reads.gaps import LONG_LOSS_OFFSETS
 from corfu.cluster.features import ClusterFeature
 from corfu.cluster.layout import with_skip, without_ranges
 from corfu.cluster.rights import DEFAULT_LABEL
@@ -53,6 +55,9 @@ from .kafka_replay import replayed_rows
 from .plan import RestorePlan
 from .rows import is_part_row, parts_of_row, rows_in
 from .stores import SharedFolder, require_room_to_restore
+
+_ABANDONED_MAX = 16
+"""At most this many lost ranges become segments, of which a layout has a limited number."""
 
 
 class Restorer:
@@ -163,9 +168,14 @@ class Restorer:
                 )
         shown = offsets.start
         count = sum(end - start for start, end in without_ranges(offsets, skipped))
-        async for offset, entry in self._rows():
-            for loader in loaders[offset % len(chains)]:
-                loader.add(offset, entry)
+        async for row in self._rows():
+            offset = row.offset
+            if row.entry is None:
+                for loader in (each for own_loaders in loaders for each in own_loaders):
+                    loader.add_lost(row.offsets)
+            else:
+                for loader in loaders[offset % len(chains)]:
+                    loader.add(offset, row.entry)
             if 100 * (offset - shown) >= count:
                 self._progress(f"restoring entries: offset {(shown := offset):,} of {plan.tail:,}")
         for chain_loaders in loaders:
@@ -193,7 +203,7 @@ class Restorer:
                 if plan.tail > plan.end:
                     parts.update(part for part in parts_of_row(row) if part >= plan.end)
                 yield row
-            elif row.offset in parts and (row.entry is None or is_part_row(row)):
+            elif row.entry is None or (row.offset in parts and is_part_row(row)):
                 yield row
         if self._tail > self.first_offset:
             stream = (await read_image(self._source, plan.point.image)).stream_id(COMMANDS_STREAM)
@@ -212,8 +222,13 @@ class Restorer:
     ) -> None:
         """Format replicas. `archive` is the new `ArchiveConfig.store` and `copies`."""
         plan, layout = self.plan, bootstrap.layout()
-        for skipped in plan.skipped(self.first_offset):
-            layout = replace(layout, segments=with_skip(layout.segments, skipped))
+        lost, skipped = plan.lost(plan.trim_mark), plan.skipped(self.first_offset)
+        # Readers pass abandoned segments in one step, whereas units list each lost offset.
+        long = (each for each in lost if each.end - each.start >= LONG_LOSS_OFFSETS)
+        abandoned = nlargest(_ABANDONED_MAX, long, key=lambda each: each.end - each.start)
+        for gap in sorted([*skipped, *abandoned]):
+            segments = with_skip(layout.segments, gap, is_lost=gap in abandoned)
+            layout = replace(layout, segments=segments)
         state = replace(
             # The digest must be the bootstrap's, with which a later replica is formatted.
             first_state(bootstrap.layout()),
@@ -221,7 +236,7 @@ class Restorer:
             reserved_until=self._tail,
             closed_until=self._tail,
             trim_mark=plan.trim_mark,
-            lost=plan.lost(plan.trim_mark),
+            lost=lost,
         )
         directory = await self._directory(bootstrap, archive)
         for replica in bootstrap.replicas:

@@ -29,7 +29,11 @@ async def rows_in(
     for file in files:
         if max(start, file.start) < min(end, file.end):
             for row in await read_entries(store, file):
-                if start <= row.offset < end:
+                if row.length > 1:
+                    first, stop = max(start, row.offsets.start), min(end, row.offsets.end)
+                    if first < stop:
+                        yield EntryRow(Offset(stop - 1), None, stop - first)
+                elif start <= row.offset < end:
                     yield row
             start = file.end
 
@@ -47,6 +51,8 @@ class EntryLookup:
         async with self._reading:
             for file in () if offset in self._rows else self._files:
                 if file.start <= offset < file.end:
+                    if any(each.start <= offset < each.end for each in file.lost):
+                        return EntryRow(offset, None)
                     self._rows = {row.offset: row for row in await read_entries(self._store, file)}
                     break
             return self._rows.get(offset)

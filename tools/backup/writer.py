@@ -461,21 +461,22 @@ class BackupWriter:
                         )
                     if value.state is State.JUNK:
                         continue
+                    entry = value.records[0] if value.state is State.DATA else None
+                    row = EntryRow(value.offset, entry, value.offset_count)
                     if size >= self._settings.file_bytes:
-                        await self._add_entries(Range(start, value.offset), rows)
+                        await self._add_entries(Range(start, row.offsets.start), rows)
                         # An interrupted backup continues from here.
                         await self._commit(self._index)
-                        start, size, rows = value.offset, 0, []
-                    entry = value.records[0] if value.state is State.DATA else None
-                    rows.append(EntryRow(value.offset, entry))
+                        start, size, rows = row.offsets.start, 0, []
+                    rows.append(row)
                     size += value.size + _ROW_COST_BYTES
                 if values:
                     self._progress(f"copying entries: offset {values[-1].offset:,} of {gap.end:,}")
         await self._add_entries(Range(start, gap.end), rows)
 
     async def _add_entries(self, offsets: Range, rows: list[EntryRow]) -> None:
-        lost = join_ranges([Range(at, Offset(at + 1)) for at, entry in rows if entry is None])
-        self._warn_of_loss([at for at, entry in rows if entry is None])
+        lost = join_ranges([row.offsets for row in rows if row.entry is None])
+        self._warn_of_loss([Offset(at) for each in lost for at in (each.start, each.end - 1)])
         large = [
             (row.offset, Offset(max(parts) + 1)) for row in rows if (parts := parts_of_row(row))
         ]

@@ -167,10 +167,10 @@ class Salvage:
         for row in self._units.rows(log.start):
             if size >= _FILE_BYTES:
                 self._progress(f"reading entries: offset {row.offset:,} of {log.end:,}")
-                await self._add_file(Range(start, row.offset), rows)
-                start, size, rows = row.offset, 0, []
+                await self._add_file(Range(start, row.offsets.start), rows)
+                start, size, rows = row.offsets.start, 0, []
             if row.entry is None or self._lacks_parts(row, log.end):
-                rows.append(EntryRow(row.offset, None))
+                rows.append(row._replace(entry=None))
             else:
                 rows.append(row)
                 contents.add(row.offset, row.entry)
@@ -187,7 +187,7 @@ class Salvage:
         )
 
     async def _add_file(self, offsets: Range, rows: list[EntryRow]) -> None:
-        lost = join_ranges([Range(at, Offset(at + 1)) for at, entry in rows if entry is None])
+        lost = join_ranges([row.offsets for row in rows if row.entry is None])
         self._lost += lost
         if self._skips_lost:
             rows, lost = [row for row in rows if row.entry is not None], ()

@@ -99,9 +99,24 @@ class UnitFolders:
     def rows(self, start: Offset) -> Iterator[EntryRow]:
         """Yield the entries and the LOST offsets from `start` on, in log order."""
         for part in self.layout.unskipped(start, self.offsets.end):
-            for offset in map(Offset, range(*part)):
-                if (entry := self.entry_at(offset)) != b"":
-                    yield EntryRow(offset, entry)
+            offset, end = part
+            while offset < end:
+                entry = self.entry_at(offset)
+                length = min(end, self._lost_until(offset)) - offset if entry is None else 1
+                offset = Offset(offset + length)
+                if entry != b"":
+                    yield EntryRow(Offset(offset - 1), entry, length)
+
+    def _lost_until(self, offset: Offset) -> Offset:
+        """Return the end of a range from a LOST offset on, in which no folder can have a value."""
+        segment, ends = self.layout.segment_of(offset), [Offset(offset + 1)]
+        ends += [state.lost_until(offset) for state in self._with_losses]
+        has_folder = any(map(self._folders_of, segment.chains)) or any(
+            offset < each.final_until for each in self._folders
+        )
+        if not (any(segment.chains) and has_folder):
+            ends.append(segment.end or OFFSET_MAX)
+        return max(ends)
 
     def entry_at(self, offset: Offset) -> bytes | None:
         """Return an offset's entry, no bytes for junk, or None if it is LOST."""

@@ -13,6 +13,9 @@ from corfu.cluster.layout import Layout
 from corfu.formats.value import GapEnd, Value
 from corfu.types import Offset, State
 
+LONG_LOSS_OFFSETS = 4096
+"""Archives, backups and restores keep a lost range of this length as a range."""
+
 
 def gap_at(layout: Layout, trim_mark: Offset, start: Offset, end: Offset) -> list[Value]:
     """Return the values of the gap with which `[start, end)` begins; none if units store `start`.

@@ -17,7 +17,7 @@ from msgspec import Struct, field
 from corfu.client.cluster import Backoff, Cluster, Spawn
 from corfu.client.reads.backlog import stream_range
 from corfu.client.reads.chain_reader import ChainReader, HoleTimeout, ReadResult, Retry
-from corfu.client.reads.gaps import gap_at
+from corfu.client.reads.gaps import LONG_LOSS_OFFSETS, gap_at
 from corfu.client.reads.read_ahead import ReadAhead
 from corfu.cluster.chain_span import ChainSpan, spans_of
 from corfu.cluster.layout import Layout, Segment
@@ -67,7 +67,7 @@ class Reader:
         decode: Decode = data_value,
         lists_lost: bool = False,
     ) -> None:
-        """`decode` turns each entry into a value. With `lists_lost`, each lost offset gets one."""
+        """`decode` turns each entry into a value. `lists_lost` expands short lost ranges."""
         self._lists_lost = lists_lost
         self.chains = ChainReader(cluster, spawn, decode=decode)
         self._cluster = cluster
@@ -248,7 +248,8 @@ class Reader:
         gap = gap_at(self._cluster.layout, self._cluster.trim_mark, start, end)
         if gap and gap[0].state is State.LOST:
             self._cluster.has_seen_loss = True
-            return [] if self._lists_lost else gap
+            if self._lists_lost and gap[-1].offset_count < LONG_LOSS_OFFSETS:
+                return []
         return gap
 
     async def _wait_for(self, window: _Window, deadline: float | None) -> list[Value]:

@@ -33,7 +33,7 @@ def salvaged(world):
         ]
     )
     rows = list(folders.rows(folders.offsets.start))
-    lost = {row.offset for row in rows if row.entry is None}
+    lost = {at for row in rows if row.entry is None for at in range(*row.offsets)}
     return folders, {row.offset for row in rows} - lost, lost
 
 
