@@ -273,7 +273,14 @@ def test_class_names_are_unique_in_the_library_and_servers():
 READERS_OF_GATEWAY_LEVELS = {
     # Replay.
     "gateway/kafka/state/commands.py": {"_apply_commands", "_check_level", "register_command"},
-    "gateway/kafka/state/model.py": {"add_topic", "level_at", "parse_entry", "raise_level"},
+    "gateway/kafka/state/model.py": {
+        "add_topic",
+        "apply_batch",
+        "level_at",
+        "parse_entry",
+        "raise_level",
+    },
+    "gateway/kafka/state/transactions.py": {"_append_markers"},
     # Stored checkpoints and pointers.
     "corfu/client/directory/gateway_level.py": {"check_large_allowed"},
     "gateway/kafka/broker/checkpoints.py": {"to_cell"},

@@ -25,10 +25,11 @@ ALLOWED = {
         "dispatcher._write_or_wait statistics._count_parked"
     ),
     "a client, a token or a manifest has given an absolute time": (
-        "reads.first_iterator transactions.list_all external_logins._expiry deploy.format_"
+        "reads.first_iterator transactions.list_all external_logins._expiry"
     ),
+    "no process runs from the generation of a manifest to its first pod": "deploy._is_first_start",
     "it is the retention of stored data, which must continue across restarts": (
-        "cleaner._move_due producers.expired_rows writer._can_continue"
+        "cleaner._move_due writer._can_continue"
     ),
     "it chooses a timestamp": "writer._track timeouts.write_expiry",
     "it reports an age or a wrong clock": (

@@ -27,7 +27,7 @@ _PROBE_S = 1.0
 """The timeout of a probe, and the interval between rounds after one has failed."""
 
 _ROUNDS_PER_FULL_ROUND = 3
-"""The other rounds probe only the units and what has just failed, which keeps an idle gateway cheap."""
+"""The other rounds probe only the units and what has just failed, which saves CPU time."""
 
 _FAILURES_MIN = 4
 """Consecutive failed probes before a report. By then the leader has replaced a dead unit."""

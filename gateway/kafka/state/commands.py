@@ -892,7 +892,9 @@ class SkipRefusedBatch(GatewayCommand[None], frozen=True):
         """Record the sequence number that follows the batch."""
         partition = find_partition(state, self.generation, self.partition)
         if partition is not None and 0 <= self.producer < 2**63 and 0 <= self.epoch < 2**15:
-            partition.skip_refused(self.producer, self.epoch, self.sequence, self.count, at.time_ms)
+            partition.skip_refused(
+                self.producer, self.epoch, self.sequence, self.count, at.time_ms, state.level
+            )
 
 
 # Access keys.

@@ -366,7 +366,7 @@ class GatewayState(Struct, kw_only=True, dict=True):
             if error := self.transactions.validate_batch(topic.name, label):
                 return error
             self.transactions.add_batch(topic.name, label, partition.end, at)
-        result = partition.append_batch(label, at.position, at.time_ms)
+        result = partition.append_batch(label, at.position, at.time_ms, self.level)
         self.record_growth(label.generation, label.partition)
         return result
 

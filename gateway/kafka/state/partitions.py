@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from corfu.formats.labels import BATCH_TRANSACTIONAL, SLOTS, BatchLabel, Columns, partition_of
 from corfu.formats.value import Value
+from corfu.messages import EXTENDED_LEVEL
 from corfu.types import Offset, Position, StreamId
 
 from .errors import Code
@@ -56,6 +57,12 @@ PAGE_EXTENTS_MAX = 1024
 
 PRODUCER_IDLE_MS = 24 * 3600 * 1000
 """Kafka's `producer.id.expiration.ms`."""
+
+_PAUSE_MS_MAX = 3600 * 1000
+"""A longer time between the last batches of two producers may be a step of the sequencer time.
+
+Replay has no other clock, so the excess does not count as idle time.
+"""
 
 PRODUCERS_MAX = 4096
 """Limit on the producers tracked per partition. Beyond it, the longest idle one is forgotten."""
@@ -288,7 +295,7 @@ class Partition(Struct, gc=False):
             return Code.INVALID_TXN_STATE
         return None
 
-    def append_batch(self, label: BatchLabel, at: Position, now_ms: int) -> int | Code:
+    def append_batch(self, label: BatchLabel, at: Position, now_ms: int, level: int) -> int | Code:
         """Assign offsets to a batch unless it is a duplicate; return the first, or an error."""
         if (result := self.validate(label)) is not None:
             return result
@@ -296,7 +303,7 @@ class Partition(Struct, gc=False):
         end = offset + label.count
         self._add(BatchExtent(offset, end, at.offset, label.newest_ms, at.index, label.size))
         if label.producer >= 0:
-            producer = self._touch_producer(label.producer, label.epoch, now_ms)
+            producer = self._touch_producer(label.producer, label.epoch, now_ms, level)
             producer.expected = sequence_after(label.sequence, label.count)
             producer.batches.append((label.sequence, label.count, offset, label.newest_ms))
             del producer.batches[:-_RECENT_BATCHES_MAX]
@@ -310,12 +317,14 @@ class Partition(Struct, gc=False):
         producer = self.producers.get(id_)
         return producer is None or (producer.epoch == epoch and not producer.batches)
 
-    def skip_refused(self, id_: int, epoch: int, sequence: int, count: int, now_ms: int) -> None:
+    def skip_refused(
+        self, id_: int, epoch: int, sequence: int, count: int, now_ms: int, level: int
+    ) -> None:
         """Let a producer continue after a refused batch, if all its earlier ones were refused."""
         known = self.producers.get(id_)
         is_next = sequence in (0, 0 if known is None else known.after_refused)
         if is_next and self.awaits_first_batch(id_, epoch):
-            producer = self._touch_producer(id_, epoch, now_ms)
+            producer = self._touch_producer(id_, epoch, now_ms, level)
             producer.after_refused = sequence_after(sequence, count)
             self.producers = self.producers.with_newest(id_, producer)
 
@@ -342,7 +351,7 @@ class Partition(Struct, gc=False):
         self.levels = tuple(levels)
 
     def append_marker(
-        self, producer: int, epoch: int, commit: bool, at: Offset, now_ms: int
+        self, producer: int, epoch: int, commit: bool, at: Offset, now_ms: int, level: int
     ) -> None:
         """End a producer's transaction with a marker. A higher epoch fences the older ones."""
         self.open = still_open = dict(self.open)
@@ -351,7 +360,7 @@ class Partition(Struct, gc=False):
         self._add(
             MarkerExtent(self.end, self.end + 1, at, now_ms, producer, epoch, commit, aborted_from)
         )
-        touched = self._touch_producer(producer, epoch, now_ms)
+        touched = self._touch_producer(producer, epoch, now_ms, level)
         self.producers = self.producers.with_newest(producer, touched)
 
     def append_archived(self, end: int, at: Offset) -> None:
@@ -377,25 +386,38 @@ class Partition(Struct, gc=False):
         self.levels = (self.levels[0].with_newest(extent), *self.levels[1:])
         self.end = extent.end
 
-    def _touch_producer(self, id_: int, epoch: int, now_ms: int) -> ProducerState:
+    def _touch_producer(self, id_: int, epoch: int, now_ms: int, level: int) -> ProducerState:
         """Return a producer's state for a batch or marker at this time. The caller stores it."""
         producer = self.producers.get(id_)
         if producer is None:
-            self._expire_producers(now_ms)
+            self._expire_producers(now_ms, level)
             producer = ProducerState(epoch, now_ms, None if id_ <= self.forgotten else 0)
         elif epoch > producer.epoch:
             producer = ProducerState(epoch, now_ms)
         producer.seen_ms = now_ms
         return producer
 
-    def _expire_producers(self, now_ms: int) -> None:
+    def _expire_producers(self, now_ms: int, level: int) -> None:
         idle: list[int] = []
+        counted_ms = None
         for id_, producer in self.producers.items():
             has_room = len(self.producers) - len(idle) < PRODUCERS_MAX
             if has_room and now_ms - producer.seen_ms < PRODUCER_IDLE_MS:
                 break
+            if has_room and level >= EXTENDED_LEVEL:
+                counted_ms = counted_ms or self._counted_idle_ms(now_ms)
+                if counted_ms[id_] < PRODUCER_IDLE_MS:
+                    break
             if id_ not in self.open:
                 idle.append(id_)
         if idle:
             self.producers = self.producers.without_oldest(idle)
             self.forgotten = max(self.forgotten, *idle)
+
+    def _counted_idle_ms(self, now_ms: int) -> dict[int, int]:
+        """Return each producer's idle time, with `_PAUSE_MS_MAX` as the longest pause."""
+        found, total_ms = {}, 0
+        for id_, producer in reversed([*self.producers.items()]):
+            total_ms += min(max(0, now_ms - producer.seen_ms), _PAUSE_MS_MAX)
+            found[id_], now_ms = total_ms, producer.seen_ms
+        return found

@@ -117,6 +117,7 @@ class OpenTransaction(Struct, array_like=True):
 class TransactionTarget(Protocol):
     """The parts of the gateway state that the end of a transaction changes."""
 
+    level: int
     topics: dict[int, Topic]
     groups: KafkaGroups
 
@@ -259,5 +260,7 @@ def _append_markers(
         topic = state.topic(name)
         for number in numbers:
             if topic is not None and 0 <= number < len(topic.partitions):
-                topic.partitions[number].append_marker(*by, commits, at.position.offset, at.time_ms)
+                topic.partitions[number].append_marker(
+                    *by, commits, at.position.offset, at.time_ms, state.level
+                )
                 state.record_growth(topic.generation, number)

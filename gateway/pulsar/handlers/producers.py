@@ -162,6 +162,10 @@ class TopicProducers:
         self._epochs: dict[int, int] = {}
         """The topic epochs that were granted since the topic was loaded, even if not yet stored."""
         self._next_expiry_at = -math.inf
+        self._now = topic.log.internals.now
+        self._loaded_at, self._loaded_ms = self._now(), topic.wall_ms()
+        self._sent_at: dict[bytes, float] = {}
+        """The monotonic time of each sequence id that has changed since the topic was loaded."""
 
     @property
     def has_clients(self) -> bool:
@@ -209,7 +213,7 @@ class TopicProducers:
             else:
                 # This producer may start at a lower id, and deduplication may be enabled again.
                 await self.topic.write_rows({producer.row_key: None})
-        if (now := self.topic.log.internals.now()) >= self._next_expiry_at:
+        if (now := self._now()) >= self._next_expiry_at:
             self._next_expiry_at = now + _EXPIRY_CHECK_S
             self.topic.request_store(_SequenceExpiry(self))
         producer.check_alive()
@@ -279,14 +283,18 @@ class TopicProducers:
 
     def expired_rows(self) -> list[bytes]:
         """Return the keys of the sequence ids that have expired."""
-        before_ms = self._wall_ms() - SEQUENCE_EXPIRY_MS
-        in_use = {each.row_key for each in self.all()}.union(self._unanswered_by_key)
+        before = self._now() - SEQUENCE_EXPIRY_MS / 1000
+        before_ms = self._loaded_ms + 1000 * (before - self._loaded_at)
+        # A row from before the load is at least that old, even if its time lies in the future.
+        is_loaded_long = self._loaded_at < before
+        self._sent_at = {key: at for key, at in self._sent_at.items() if at >= before}
+        in_use = {each.row_key for each in self.all()}.union(self._unanswered_by_key, self._sent_at)
         return [
             key
             for key, value in self.topic.rows.items()
             if key.startswith(StateRowKind.SEQUENCE)
             and key not in in_use
-            and _SEQUENCE_ROW.unpack(value)[-1] < before_ms
+            and (is_loaded_long or _SEQUENCE_ROW.unpack(value)[-1] < before_ms)
         ]
 
     # Sends.
@@ -351,6 +359,7 @@ class TopicProducers:
                     declared = highest
                 ids = max(highest, old.highest), max(declared, old.declared)
                 row = producer.row_key, _SEQUENCE_ROW.pack(*ids, self._wall_ms())
+                self._sent_at[producer.row_key] = self._now()
         return measured_send(sent.records, producer.partition, row, self._answer)
 
     def _answer(self, offset: int, index: int) -> None:

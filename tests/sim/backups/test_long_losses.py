@@ -7,11 +7,15 @@ import pytest
 import corfu
 from corfu.cluster.layout import with_skip
 from corfu.errors import LostError
+from corfu.storage_units.storage.identity import read_identity
+from corfu.storage_units.storage.offline import OfflineStore
 from corfu.tools.backup import restore
 from corfu.tools.lab.sim.machine.object_store import SimObjectStore
+from corfu.tools.recovery.directory import DirectoryHints
+from corfu.tools.recovery.salvage import Salvage
+from corfu.tools.recovery.unit_folders import UnitFolders
 from corfu.types import Range
-from tests.sim.backup import Restored, Source
-from tests.sim.backups.test_disasters import salvage
+from tests.sim.backup import Restored, Source, ignore
 
 pytestmark = [pytest.mark.more, pytest.mark.rule("gaps-are-ranges")]
 
@@ -39,9 +43,21 @@ def world(monkeypatch):
     return world
 
 
-async def check(world, lost, kept=(b"before", b"after")):
+async def salvage(world):
+    for host in (*world.hosts, *world.archivers):
+        host.kill()
+    settings, disks = world._unit_settings(), [host.disk for host in world.units]
+    stores = [
+        OfflineStore(e, read_identity(e), settings, None, has_lost_power=False) for e in disks
+    ]
+    return await Salvage(UnitFolders(stores), world.store, ignore).run(
+        None, (), DirectoryHints(), 1000
+    )
+
+
+async def check(world, lost, kept=(b"before", b"after"), *, has_names=True):
     log, middle = await world.log(), (lost.start + lost.end) // 2
-    for source in (log, log.stream("s")):
+    for source in (log, log.stream("s")) if has_names else (log,):
         assert tuple([e.data async for e in source.scan(corfu.EARLIEST, on_lost="skip")]) == kept
         with pytest.raises(LostError):
             await anext(source.scan(middle, middle + 10))
@@ -61,12 +77,14 @@ def test_long_lost_range_stays_lost(world, how):
         await check(world, world.lost)
         await asyncio.sleep(3)
         if how == "salvage":
-            assert (await salvage(world, *world.units)).lost == (world.lost,)
+            assert (await salvage(world)).lost == (world.lost,)
         else:
             await world.back_up()
 
     world.play(save)
-    Restored(world, chains=3).play(lambda restored: check(restored, world.lost))
+    Restored(world, chains=3).play(
+        lambda restored: check(restored, world.lost, has_names=how != "salvage")
+    )
 
 
 def test_restore_to_an_offset_within_a_long_lost_range(world):

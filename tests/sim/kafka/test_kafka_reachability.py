@@ -139,7 +139,7 @@ async def test_gateways_that_all_advertise_another_network_keep_their_slots(scen
 
 
 @pytest.mark.parametrize(("host", "delay_s"), [("localhost", 1), ("nat", 1), ("nat", 4)])
-@scenario_test(gateways=0)
+@archive_test(archivers=0)
 async def test_gateways_with_published_ports_keep_their_slots(scenario, monkeypatch, host, delay_s):
     probes = []
 

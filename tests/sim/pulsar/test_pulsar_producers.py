@@ -173,6 +173,21 @@ async def test_sequence_id_is_forgotten_without_deduplication_and_when_idle(gate
     assert [await last_id_then_send(name) for name in "qp"] == [7, -1]
 
 
+@pytest.mark.rule("timeouts-are-monotonic")
+@gateway_test()
+async def test_step_of_the_sequencer_time_expires_no_pulsar_sequence_id(gateway, monkeypatch):
+    monkeypatch.setattr(producers, "_EXPIRY_CHECK_S", 0)
+    await deduplicate(gateway, True)
+    await Producer.create(gateway, "keeps the topic loaded")
+    await (producer := await Producer.create(gateway, "p")).send(7)
+    producer.connection.close()
+    gateway.scenario.clock_errors.update({e.address: 86_400 for e in gateway.scenario.replicas})
+    await asyncio.sleep(25)
+    await Producer.create(gateway, "q")
+    await asyncio.sleep(1)
+    assert (await Producer.create(gateway, "p")).created.last_sequence_id == 7
+
+
 @gateway_test()
 async def test_access_modes_refuse_wait_and_fence_with_rising_epochs(gateway):
     shared = await Producer.create(gateway, "shared")

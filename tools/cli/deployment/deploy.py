@@ -23,7 +23,7 @@ from corfu.tools.cli.local.restoring import RestoreEnd, requested_end, restore_o
 from .apply import apply
 from .deploy_file import create_deployment, open_deployment, platform_option
 from .deploy_format import EmptyFolder, format_server, remove_durably
-from .deploy_kubernetes import kubernetes_warnings
+from .deploy_kubernetes import FIRST_START_HOURS, kubernetes_warnings
 from .deploy_plan import (
     ClusterPlan,
     Placement,
@@ -255,7 +255,7 @@ def format_(
     output: str,
 ) -> None:
     """Format the data folder of one server from a bootstrap, unless already formatted."""
-    if replace and (first_start_until is None or time.time() >= first_start_until):
+    if replace and not _is_first_start(first_start_until):
         empty = EmptyFolder.LOST_DISK
     elif first_start is None or first_start.exists():
         empty = EmptyFolder.FIRST_START
@@ -281,3 +281,11 @@ def format_(
         click.echo(json.dumps({**report, "formatted": found.done, "spare": found.spare}))
     else:
         click.echo(found.text)
+
+
+def _is_first_start(until: float | None) -> bool:
+    """Return True within the first-start window, or for a clock that is less than a day behind it.
+
+    A machine whose clock was reset by a power failure must not format a lost disk as a new one.
+    """
+    return until is not None and 0 < until - time.time() < 2 * FIRST_START_HOURS * 3600

@@ -33,9 +33,9 @@ KEY, HERE = (1, 0), Position(9, 0)
 OUT_OF_ORDER = Code.OUT_OF_ORDER_SEQUENCE_NUMBER
 
 
-def append(partition, sequence=0, records=1, *, producer=7, epoch=0, flags=0, now_ms=0):
+def append(partition, sequence=0, records=1, *, producer=7, epoch=0, flags=0, now_ms=0, level=4):
     label = BatchLabel(1, 0, 1, *KEY, 1, records, 100, 5, producer, epoch, sequence, flags)
-    return partition.append_batch(label, HERE, now_ms)
+    return partition.append_batch(label, HERE, now_ms, level)
 
 
 def test_batches_without_a_producer_id_are_never_duplicates():
@@ -75,10 +75,21 @@ def test_idle_producer_expires_and_may_resume_with_any_sequence():
     append(partition, producer=2)
     append(partition, producer=3)
     append(partition, 1, producer=2, now_ms=1)
-    append(partition, producer=4, now_ms=PRODUCER_IDLE_MS)
+    append(partition, producer=4, now_ms=PRODUCER_IDLE_MS, level=3)
     assert list(partition.producers) == [1, 2, 4]
     assert append(partition, 1, producer=3) == 5
     assert append(partition, 1, producer=5) is OUT_OF_ORDER
+
+
+@pytest.mark.rule("timeouts-are-monotonic")
+def test_step_of_the_clock_expires_no_producer_but_a_day_of_other_producers_does():
+    partition = Partition()
+    first = append(partition, producer=1)
+    for hour in range(23):
+        append(partition, producer=2 + hour, now_ms=30 * PRODUCER_IDLE_MS + hour * 3_600_000)
+    assert append(partition, producer=1) == first
+    append(partition, producer=99, now_ms=31 * PRODUCER_IDLE_MS)
+    assert list(partition.producers)[:2] == [2, 3]
 
 
 def test_producers_are_bounded():
@@ -101,9 +112,9 @@ def test_stable_offset_waits_for_the_oldest_open_transaction():
         append(partition, producer=producer, flags=BATCH_TRANSACTIONAL)
     assert append(partition, 1, producer=1) is Code.INVALID_TXN_STATE
     assert partition.last_stable_offset == 0
-    partition.append_marker(1, 0, True, 9, 0)
+    partition.append_marker(1, 0, True, 9, 0, 4)
     assert partition.last_stable_offset == 1
-    partition.append_marker(2, 1, False, 9, 0)
+    partition.append_marker(2, 1, False, 9, 0, 4)
     assert partition.last_stable_offset == partition.end == 4
     assert [extent.aborted_from for extent in partition.extents()[2:]] == [NEVER, 1]
     assert append(partition, 1, producer=2) is Code.INVALID_PRODUCER_EPOCH

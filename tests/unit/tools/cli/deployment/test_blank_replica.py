@@ -4,6 +4,7 @@
 """
 
 import json
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
@@ -39,7 +40,8 @@ def format_command(site, role, allows_first_start):
     (container,) = workload["spec"]["template"]["spec"]["initContainers"]
     cluster = next(each["value"] for each in container["env"] if each["name"] == "CORFU_CLUSTER")
     words = [each.replace("$(ID)", "1") for each in container["command"]]
-    return words, cluster, "2999-01-01" if allows_first_start else None
+    until = (datetime.now(UTC) + timedelta(hours=24)).isoformat(timespec="seconds")
+    return words, cluster, until if allows_first_start else None
 
 
 @pytest.mark.parametrize("allows_first_start", [False, True])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
@@ -20,6 +21,8 @@ from corfu.tools.cli.deployment.deploy import format_
 from corfu.tools.cli.local.formatting import new_bootstrap, write_first_keys
 from corfu.types import Address, SyncMode
 from tests.integration.releases import disk_of
+
+SOON = (datetime.now(UTC) + timedelta(hours=24)).isoformat(timespec="seconds")
 
 
 class Cluster:
@@ -80,10 +83,12 @@ def test_first_start_file_allows_one_format(cluster, tmp_path, server):
         ((), False, True),
         ((), True, False),
         (("--replace",), False, False),
-        (("--replace", "--first-start-until", "2999-01-01"), False, True),
-        (("--replace", "--first-start-until", "2999-01-01"), True, False),
+        (("--replace", "--first-start-until", SOON), False, True),
+        (("--replace", "--first-start-until", "2999-01-01"), False, False),
+        (("--replace", "--first-start-until", SOON), True, False),
         (("--replace", "--first-start-until", "2001-01-01"), False, False),
     ],
+    ids=range(7),
 )
 def test_unit_gets_its_first_incarnation_only_in_a_new_cluster(
     cluster, options, is_running, is_founder
