@@ -433,6 +433,8 @@ class UnitProcess:
             if self._stopped:
                 # The process has failed meanwhile, so its folder must not be marked as clean.
                 return
+            # Rule `junk-needs-proof`: this reveals old copies among the other chains' folders.
+            self.core.store.record_closed()
         self._stop_tasks()
         await self._drain()
         self._upgrade_identity_version()

@@ -248,6 +248,7 @@ class Replayer:
             cache_bytes_max=settings.cache_bytes_max,
             names_loaded_max=settings.names_loaded_max,
             native=self._native,
+            was_stopped_cleanly=recovered.clean,
         )
 
     def _file_log(self, serial: int) -> FileContents:

@@ -98,9 +98,12 @@ class Store:
         cache_bytes_max: int,
         names_loaded_max: int,
         native: ModuleType | None = None,
+        was_stopped_cleanly: bool = False,
     ) -> None:
         implementation = native or memory
         self.journal = journal
+        self.was_stopped_cleanly = was_stopped_cleanly
+        """Whether the recovered journal ended with the mark of a clean shutdown."""
         self._spares = journal.spare_pool
         self.unit_state = unit_state
         self.pages = pages
@@ -627,7 +630,12 @@ class Store:
         """Add optional records that shorten recovery to a commit that is needed anyway."""
         if self.tentative.flushed_commit != self.journal.commits_begun:
             self.record_confirmed()
-        if self.closed_due and self.has_room(0, reserve=False):
+        if self.closed_due:
+            self.record_closed()
+
+    def record_closed(self) -> None:
+        """Journal `closed_until`, if it has risen and there is room."""
+        if self.unit_state.closed_until > self._closed_recorded and self.has_room(0, reserve=False):
             self._closed_recorded = self.unit_state.closed_until
             self._append(closed_record(self._closed_recorded))
 

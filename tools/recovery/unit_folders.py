@@ -164,8 +164,15 @@ class UnitFolders:
             return True
         if any(epoch <= sealed and offset < first for epoch, first in self._first_offsets.items()):
             return True
-        # The salvaged log ends with this folder's last entry, and has no later write anywhere.
-        return sealed == self.layout.epoch and folder.store.local_tail >= self.offsets.end
+        if sealed < self.layout.epoch:
+            return False
+        later = chain_offsets(self.layout, Range(folder.store.local_tail, self.offsets.end))
+        lacking = [offsets[0] for chain, offsets in later if state.unit in chain]
+        # Rule `restart-waits-for-epoch`: a stopped unit has taken no further write in this epoch.
+        # An old copy may have been started and stopped too, but it lacks closed offsets.
+        return not lacking or (
+            folder.store.was_stopped_cleanly and lacking[0] >= self._closed_until
+        )
 
 
 def _journal_bytes(folder: OfflineStore) -> int:

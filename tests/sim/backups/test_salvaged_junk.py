@@ -81,12 +81,48 @@ async def test_unused_tokens_of_a_sealed_epoch_are_junk(world, monkeypatch):
     assert (found, lost, folders.notes()) == (acknowledged, set(), [])
 
 
-@cluster_test(**SHAPE, chains=1)
-async def test_hole_in_the_folder_with_the_last_entry_is_junk(world):
+@pytest.mark.parametrize("before", [2, 3])
+@cluster_test(**SHAPE, chains=2)
+async def test_hole_in_a_folder_that_reaches_the_end_of_the_log_is_junk(world, before):
+    log = await world.log()
+    acknowledged = await append(log, before)
+    hole = leave_hole(world, log)
+    acknowledged |= await append(log, 3)
+    folders, found, lost = salvaged(world)
+    assert folders._folders[hole % 2].read(hole) is None
+    assert (found, lost) == (acknowledged, set())
+
+
+async def stop_units(world):
+    world.leader.kill()
+    for host in world.units:
+        await host.stop()
+
+
+@cluster_test(**SHAPE, chains=2)
+async def test_unwritten_last_offset_of_a_cleanly_stopped_unit_is_junk(world):
     log = await world.log()
     acknowledged = await append(log, 2)
     hole = leave_hole(world, log)
     acknowledged |= await append(log, 1)
+    await stop_units(world)
     folders, found, lost = salvaged(world)
-    assert folders._folders[0].read(hole) is None
-    assert (found, lost) == (acknowledged, set())
+    assert folders._folders[hole % 2].read(hole) is None
+    assert (found, lost, folders.notes()) == (acknowledged, set(), [])
+
+
+@cluster_test(**SHAPE, chains=2)
+async def test_old_copy_that_was_started_and_stopped_cleanly_proves_nothing(world):
+    log, second = await world.log(), world.units[1]
+    await append(log, 6)
+    copy = second.disk.copy()
+    written = await append(log, 6)
+    await asyncio.sleep(10)
+    written |= await append(log, 7)
+    await stop_units(world)
+    second.disk.restore(copy)
+    second.start()
+    await asyncio.sleep(1)
+    await second.stop()
+    _, _, lost = salvaged(world)
+    assert lost == {offset for offset in written if offset % 2}
