@@ -190,6 +190,8 @@ class CatchupHandler:
         if download is not None and (
             now - download.heard_at > IMAGE_S
             or download.offer.snapshot_slot <= self._context.applied
+            # A diverged replica keeps the rejected hash, which it reports to the others.
+            or self._context.diverged_at is not None
         ):
             self._download = None
         return self._download

@@ -95,14 +95,16 @@ class DivergenceDetector:
             return
         # A majority may have been restored or formatted again, so the units decide: they serve only
         # the replicas that know their epoch.
-        if self._node.host.units_ahead():
-            if theirs.epoch > state.last_epoch:
-                for other in context.others:
-                    self._send_stop_voting(other.id, slot)
-                self._stop_voting(slot, now)
-        elif state.active.leader.ballot == self._term.ballot:
-            sender = context.request(), context.id, context.incarnation
-            context.send(replica, StopVoting(*sender, theirs.slot, theirs.hash), ordered=False)
+        has_own_epoch = state.active.leader.ballot == self._term.ballot
+        if not self._node.host.units_ahead():
+            if has_own_epoch:
+                sender = context.request(), context.id, context.incarnation
+                context.send(replica, StopVoting(*sender, theirs.slot, theirs.hash), ordered=False)
+        # A leader whose seals the units have accepted may only be deposed, without knowing it yet.
+        elif theirs.epoch > state.last_epoch and not has_own_epoch:
+            for other in context.others:
+                self._send_stop_voting(other.id, slot)
+            self._stop_voting(slot, now)
 
     def _send_stop_voting(self, to: ReplicaId, slot: Slot) -> None:
         """Report that this replica's own hash at `slot` is rejected."""

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from corfu.admin.admin_client import AdminClient
 from corfu.admin.status import collect_status
 from corfu.health.problems import ProblemCode
-from corfu.messages import GetState, NotLeader, StopVoting
+from corfu.messages import Diverged, GetState, NotLeader, StopVoting
 from corfu.sequencer.paxos import learner
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.directory import Kind
@@ -168,6 +168,42 @@ async def test_two_that_differ_form_no_majority_and_wait_for_the_third(world, ro
     await append(world, b"first")
     await asyncio.sleep(3)
     assert voters(world) == [host for host in world.replicas if host is not wrong]
+
+
+@pytest.mark.rule("leader-rejects-hash")
+@pytest.mark.usefixtures("may_diverge")
+@scenario_test()
+async def test_deposed_leader_does_not_reject_the_hash_of_the_majority(world, monkeypatch):
+    await append(world, b"first")
+    await asyncio.sleep(2)
+    leader, wrong = world.leader, paxos(world.follower)
+    monkeypatch.setattr(leader.process.core, "units_ahead", lambda: [1])
+    own = applied_hash(leader)
+    later = replace(own, slot=own.slot + 3, hash=1, epoch=own.epoch + 1)
+    notice = Diverged(wrong.new_request(), wrong.id, wrong.incarnation, own.slot, own.hash, later)
+    wrong._context.send(paxos(leader).id, notice, ordered=False)
+    await asyncio.sleep(1)
+    assert has_logged(leader, "has another hash chain")
+    assert voters(world) == world.replicas
+
+
+@pytest.mark.usefixtures("may_diverge")
+@scenario_test(snapshot_slots=8)
+async def test_replica_that_stops_voting_during_a_download_installs_no_image(world, monkeypatch):
+    (lagging := world.follower).kill()
+    await choose(world, 40)
+    lagging.start()
+    node, before = paxos(lagging), applied_hash(lagging)
+    on_image_part = node.catchup.on_image_part
+
+    def stop_voting_first(message, now):
+        node.divergence._stop_voting(before.slot, now)
+        on_image_part(message, now)
+
+    monkeypatch.setattr(node.catchup, "on_image_part", stop_voting_first)
+    await asyncio.sleep(2)
+    assert (node.votes, applied_hash(lagging)) == (False, before)
+    assert len(voters(world)) == 2
 
 
 async def restore_majority(world, slots_before, slots_after):
