@@ -31,6 +31,7 @@ from corfu.errors import UnavailableError, UsageError
 from corfu.messages import ReportBackup, ServiceKind, ServiceReport, StoredFile
 from corfu.ports import UnansweredError
 from corfu.sequencer.state.archive import progress_of
+from corfu.sequencer.state.directory import HASH_CHAIN, Kind
 from corfu.sequencer.state.erasures import erasures_of
 from corfu.sequencer.state.marks import log_start_of
 from corfu.text.display import size_text
@@ -347,6 +348,8 @@ class BackupWriter:
         merge_later(directory, later, end)
         requires_keys = await fetch_requires_keys(self._log, later)
         drop_keys(directory)
+        # The row changes with every slot, so each point would store the whole directory again.
+        directory.remove(Kind.OWN, HASH_CHAIN)
         image, data = encode_image(self._cluster, directory)
         await self._put(image, data)
         log_start = log_start_of(directory, trim_mark)

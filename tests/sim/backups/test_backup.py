@@ -385,8 +385,11 @@ def test_second_backup_copies_only_new_entries_and_verify_names_bad_files():
         await source.back_up()
         writer = await source.writer()
         await log.append(b"new")
-        await writer.add_point()
+        first = await writer.add_point()
         assert writer.bytes_written < 1500
+        await asyncio.sleep(5)
+        await log.append(b"newer")
+        assert (await writer.add_point()).image == first.image
         damaged, missing, *_ = sorted(name for name in objects if name.endswith(".entries"))
         objects[damaged] = objects[damaged][:-1] + b"?"
         del objects[missing]
