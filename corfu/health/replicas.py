@@ -33,6 +33,8 @@ def leader_problems(status: ClusterStatus) -> Iterator[Problem]:
     yield Problem(ProblemCode.NO_LEADER, CLUSTER, f"{text}: nothing can be appended now", remedy)
     if 2 * sum(each.votes for each in answers) <= len(status.replicas):
         remedy = "if their folders are lost, see corfu recover replicas --help"
+        if not status.best.layout.epoch:
+            remedy = f"a new cluster needs most replicas and a storage unit: start them; {remedy}"
         yield Problem(ProblemCode.NO_MAJORITY, CLUSTER, "most replicas do not vote", remedy)
 
 

@@ -6,9 +6,10 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from corfu.cluster.version_skew import package_version, skew_text
+from corfu.messages import FINDINGS_COUNTER
 from corfu.text.escaping import escape_name
 from corfu.types import Address
-from corfu.version import UNKNOWN_VERSION, is_too_old
+from corfu.version import UNKNOWN_VERSION, is_previous_release, is_too_old
 
 from .problems import CLUSTER, Problem, ProblemCode
 from .status import ClusterStatus
@@ -57,3 +58,9 @@ def version_problems(status: ClusterStatus) -> Iterator[Problem]:
         text = "the features of this release are off"
         remedy = "once all replicas run it, run `corfu sequencer upgrade`"
         yield Problem(ProblemCode.UPGRADE_PENDING, CLUSTER, text, remedy)
+    elif status.leader_with(FINDINGS_COUNTER):
+        # Such a replica cannot decode the leader's messages, but its pre-votes look like replies.
+        for role, name, version, _ in server_versions(status):
+            if role == "replica" and is_previous_release(version):
+                text = f"replica {name} runs version {version}, and cannot follow the leader"
+                yield Problem(ProblemCode.REPLICA_NOT_VOTING, f"replica {name}", text, "upgrade it")

@@ -15,8 +15,8 @@ from corfu.keys import ClusterKey
 from corfu.runtime.key_files import write_key_file
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.local.processes import stop_all
-from tests.integration.releases import MixedCluster
-from tests.integration.running import DEADLINE_S, until
+from tests.integration.releases import LAST_VERSION, MixedCluster
+from tests.integration.running import DEADLINE_S, attempt, until
 
 pytestmark = [
     pytest.mark.processes,
@@ -78,6 +78,30 @@ async def test_server_refuses_to_start_until_all_old_servers_are_stopped(formatt
     await start(cluster, cluster.names, old=False)
     async with connect(cluster.cluster, timeout=2 * DEADLINE_S) as log:
         await log.stream("orders").append(b"new", key="1", unchanged_since=await log.tail())
+
+
+async def test_new_cluster_waits_for_a_unit_and_reports_a_late_replica_of_0_6(tmp_path):
+    cluster = MixedCluster(tmp_path, LAST_VERSION)
+    await asyncio.to_thread(cluster.format)
+
+    async def status_has(text):
+        status = partial(attempt, cluster.cluster, "status")
+        await until(status, lambda done: done.returncode and text in done.stdout)
+
+    try:
+        await start(cluster, ["sequencer-1", "sequencer-2"], old=False)
+        await status_has(b"storage unit:")
+        await start(cluster, cluster.names[:4], old=False)
+        async with connect(cluster.cluster, timeout=2 * DEADLINE_S) as log:
+            await log.append(b"first")
+            await cluster.start("sequencer-3", old=True)
+            await status_has(b"replica 3 runs version 0.6.0")
+            await log.append(b"second")
+        await cluster.running["sequencer-3"].terminate()
+        await cluster.start("sequencer-3", old=False)
+        await cluster.healthy()
+    finally:
+        await stop_all(list(cluster.running.values()))
 
 
 async def test_server_refuses_to_start_with_optional_and_with_required_keys(formatted, tmp_path):
