@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator
 
 from msgspec.structs import replace
 
+from corfu.archiver.activity import Activity
 from corfu.archiver.copies.copies import Copies
 from corfu.archiver.copies.handover import FileHandover
 from corfu.archiver.copies.key_indexer import KeyIndexer
@@ -113,6 +114,7 @@ class Archive:
         follower: StateFollower,
         copies: Copies,
         problems: TaskTracker,
+        activity: Activity,
         settings: ArchiverSettings,
         own: Callable[[], Address],
         open_copies: Callable[[str], Copies],
@@ -129,6 +131,7 @@ class Archive:
         self._follower = follower
         self.copies = copies
         self._problems = problems
+        self._activity = activity
         self._settings = settings
         self.caches = Caches(settings)
         self.key_cache = KeyIndexCache(settings.key_index_bytes)
@@ -573,9 +576,11 @@ class Archive:
 
     async def _repeat(self, task: str, step: Callable[[], Awaitable[float]]) -> None:
         """Run a step that returns the pause before the next one, and report its failures."""
+        work = self._activity.begin_task(f"finish a step of its {task} task")
         while True:
             try:
-                pause_s = await step()
+                with self._activity.running(work):
+                    pause_s = await step()
             except OutdatedError:
                 pause_s = self._settings.heartbeat_s
             except _FAILURES as error:

@@ -31,7 +31,7 @@ from corfu.archiver.stores.store import (
 from corfu.archiver.worker.checkpointer import Checkpointer
 from corfu.archiver.worker.purger import Purger
 from corfu.client.log_client import LogClient
-from corfu.client.services import send_final_error
+from corfu.client.services import send_once
 from corfu.client.tasks import TaskTracker
 from corfu.core.effects import Effect, Notify
 from corfu.errors import UnavailableError, UsageError
@@ -63,6 +63,7 @@ from corfu.runtime.known_replicas import KnownReplicas
 from corfu.types import Address
 from corfu.version import installed_version
 
+from .activity import Activity, WatchedStore
 from .archive import Archive
 from .queries import QueryServer
 
@@ -73,6 +74,9 @@ _DISK_WAIT_S = 1.0
 
 The leader waits another 5 s. The others then take over within a deletion's default timeout.
 """
+
+_STALLED_S = 50
+"""The age from which a task is reported. A step's CPU work and reads of the log take far less."""
 
 _Request = ArchiveQuery | GetArchiveParts | GetKeyUses
 
@@ -136,6 +140,7 @@ class ArchiverProcess:
         self._wall = wall
         self._version = installed_version()
         self._problems = TaskTracker(loop.time, log)
+        self._activity = Activity(loop.time)
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._archive_tasks: dict[asyncio.Task[None], None] = {}
         """Those of `_tasks` that use `archive`."""
@@ -232,13 +237,19 @@ class ArchiverProcess:
 
     def _fail(self, error: Exception) -> None:
         if self._driver is not None and self.ready.is_set():
-            report = ServiceReport(ServiceKind.ARCHIVER, str(self.address), self._version)
-            send_final_error(self.log, report, error)
+            send_once(self.log, self._service_report(), error)
             self._driver.flush()
         self.kill()
         self._on_fatal(error)
 
     # Heartbeats.
+
+    def _service_report(self) -> ServiceReport:
+        """Return what an `ArchiverHeartbeat`, which release 0.6 must read, has no room for."""
+        name, task = str(self.address), self._activity.oldest
+        return ServiceReport(
+            ServiceKind.ARCHIVER, name, self._version, task=task, is_expected=False
+        )
 
     async def _describe(self) -> ArchiverInfo:
         """Return the content of a heartbeat, once the disk responds (rule `disk-is-checked`).
@@ -302,6 +313,8 @@ class ArchiverProcess:
                 self.ready.set()
                 members = self.log.internals.backend.cluster.layout.replicas
                 await self._replicas.save(tuple(each.address for each in members))
+            if (task := self._activity.oldest) is not None and task.age_s >= _STALLED_S:
+                send_once(self.log, self._service_report())
             await asyncio.sleep(self._settings.heartbeat_s)
 
     async def _on_reply(self, reply: ArchiveIs) -> None:
@@ -381,7 +394,7 @@ class ArchiverProcess:
         self._log_line(f"the archive is on, in {url or 'the folders of the archivers'}")
         self._follower.store = url
         archive = Archive(
-            self.log, codec, self._follower, copies, self._problems, settings,
+            self.log, codec, self._follower, copies, self._problems, self._activity, settings,
             lambda: self.address, self._open_copies, self._task_ids,
         )  # fmt: skip
         self._spawn_work(archive.keep_files(self._has_changed))
@@ -407,7 +420,7 @@ class ArchiverProcess:
     def _open_copies(self, url: str) -> Copies:
         return Copies(
             self.log,
-            self._open_store(url) if url else self._folder,
+            WatchedStore(self._open_store(url) if url else self._folder, self._activity),
             self.identity.id,
             self._problems.warn,
             FileLeases(self._loop.time, self._is_disk_full),

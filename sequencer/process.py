@@ -48,10 +48,11 @@ from .events import (
     UpgradeRequested,
     WallClockRequested,
 )
+from .first_services import read_first_services
 from .handlers.requests import BusyError, RejectedError
 from .leader.context import TermContext
 from .leader.credentials import ORDERS, KeyHandler, LeaderKeyRequest
-from .leader.features import enable_features
+from .leader.features import enable_features, expect_first_services
 from .leader.term import LeaderTerm
 from .paxos.acceptor import AcceptorDoubt
 from .paxos.storage import (
@@ -338,6 +339,8 @@ class ReplicaProcess:
             self._context(), key_manager, self._driver.link.key_of_request
         )
         core.tenant_handler.key_of_request = self._driver.link.key_of_request
+        self._first_services = read_first_services(self._disk)
+        core.services.key_of_request = self._driver.link.key_of_request
         core.group_handler.keys.key_of_request = self._driver.link.key_of_request
         for order in ORDERS if self._keys else ():
             core.report_orders(order)
@@ -477,6 +480,7 @@ class ReplicaProcess:
         assert self._key_handler is not None
         context = self._context()
         await enable_features(context)
+        await expect_first_services(context, self._first_services)
         self._term = LeaderTerm(context, self._key_handler.begin_term())
         self._term.handle_event(StateChanged())
         await self._term.run()

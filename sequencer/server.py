@@ -63,6 +63,7 @@ from corfu.runtime.standard_streams import occupy_standard_streams
 from corfu.runtime.start_check import refuse_old_servers
 from corfu.types import Address, Incarnation, ReplicaId, Slot, SyncMode, UnitId
 
+from .first_services import write_first_services
 from .listen_policy import read_policy, write_policy
 from .paxos.storage import (
     IDENTITY_NAME,
@@ -368,6 +369,7 @@ def _format(options: argparse.Namespace) -> None:
             required=bool(keys),
         )
         write_policy(disk, is_open=bootstrap.is_open)
+        write_first_services(disk, bootstrap.services)
     print_result(f"formatted {folder}: replica {options.id} of cluster {bootstrap.cluster.hex()}")
 
 

@@ -88,7 +88,7 @@ LAYERS = {
         "handlers",
         "replica",
         "leader",
-        "address_updater clock_monitor listen_policy process server __main__",
+        "address_updater clock_monitor first_services listen_policy process server __main__",
     ),
     "corfu.gateway": (
         "core",

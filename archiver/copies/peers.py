@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from corfu.archiver.activity import waiting
 from corfu.archiver.files.catalog import LruCache
 from corfu.archiver.stores.store import ArchiveStore, BadFileError, FileError, StoreError
 from corfu.client.log_client import LogClient
@@ -50,7 +51,8 @@ async def read_chunk(
 ) -> memoryview:
     """Return up to `CHUNK_BYTES` of an archiver's copy. May raise UnansweredError, StoreError."""
     make = partial(ReadArchiveFile, name=name, position=position, length=length)
-    result = await log.archive.connection.query(source, make, budget_s)
+    with waiting():
+        result = await log.archive.connection.query(source, make, budget_s)
     if isinstance(result, ArchiveProblem) and not result.file:
         raise StoreError(f"the archiver at {source} reports: {result.text}")
     if not isinstance(result, FileChunk) or len(result.data) != length:
@@ -150,9 +152,10 @@ class Peers:
         probing = asyncio.ensure_future(self._wait_until_unreachable(address))
         try:
             while not (asking.done() or probing.done()) and self._is_live(address):
-                await asyncio.wait(
-                    [asking, probing], timeout=_POLL_S, return_when=asyncio.FIRST_COMPLETED
-                )
+                with waiting():
+                    await asyncio.wait(
+                        [asking, probing], timeout=_POLL_S, return_when=asyncio.FIRST_COMPLETED
+                    )
             if probing.done():
                 probing.result()
             result = asking.result() if asking.done() else None

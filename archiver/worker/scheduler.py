@@ -17,6 +17,7 @@ from typing import TypeVar
 
 from msgspec import Struct, field, msgpack
 
+from corfu.archiver.activity import waiting
 from corfu.archiver.files.manifest import DataFile
 from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.stores.store import StoreError
@@ -192,7 +193,8 @@ class TaskScheduler:
         if archiver is self._own:
             result = await self._runner.run(self._session, request)
         else:
-            result = await self._run_at_peer(task, request, self._time_limit_s(step))
+            with waiting():
+                result = await self._run_at_peer(task, request, self._time_limit_s(step))
         if not isinstance(result, expected):
             self._on_declined(task)
             raise PeerFailedError(f"the archiver at {archiver.address} answered {result}")

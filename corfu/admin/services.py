@@ -1,4 +1,4 @@
-"""Lists and removes the services that a cluster expects, and contacts their addresses."""
+"""Lists, adds and removes the services that a cluster expects, and contacts their addresses."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from corfu.errors import UnavailableError
 from corfu.messages import (
+    AddService,
     GetServices,
     RemoveService,
     ServiceKind,
@@ -54,6 +55,13 @@ async def contact_services(
     running = (each.report for each in services if each.state is ServiceState.RUNNING)
     addresses = sorted({address for each in running for address in each.addresses})
     return dict(zip(addresses, await asyncio.gather(*map(connect, addresses)), strict=True))
+
+
+async def add_service(log: LogClient, kind: ServiceKind, name: str) -> None:
+    """Expect a service before its first start. Raises UsageError and UnavailableError."""
+    request = AddService(log.endpoint.new_request(), kind, name)
+    deadline = log.internals.deadline(None)
+    await log.directory.expect(ServiceUpdated, request, deadline, "add a service")
 
 
 async def remove_service(log: LogClient, kind: ServiceKind, name: str) -> None:

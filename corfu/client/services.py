@@ -81,11 +81,16 @@ async def _repeat(
                 break
 
 
-def send_final_error(log: LogClient, report: ServiceReport, error: Exception) -> None:
-    """Send the last heartbeat once, for a process that must stop without waiting."""
+async def report_run(log: LogClient, report: ServiceReport) -> None:
+    """Report a finished run of a service that a timer starts. Raises CorfuError."""
+    await _send(log, report, "")
+
+
+def send_once(log: LogClient, report: ServiceReport, error: Exception | None = None) -> None:
+    """Send a heartbeat without waiting for the reply. One with an error is the last."""
     if (leader := log.internals.backend.cluster.leader) is not None:
-        request = log.endpoint.new_request()
-        log.endpoint.send(leader, ServiceHeartbeat(request, report, True, _error_text(error)))
+        request, text = log.endpoint.new_request(), "" if error is None else _error_text(error)
+        log.endpoint.send(leader, ServiceHeartbeat(request, report, bool(text), text))
 
 
 def _error_text(error: Exception) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Sequence
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from corfu.messages import ServiceKind, ServiceReport, ServiceState, ServiceStatus
 from corfu.text.display import duration_text
@@ -18,12 +18,17 @@ from .status import ClusterStatus, Contacts
 STALLED_S = 30
 """A task is reported after this long without progress."""
 
+_LATE_INTERVALS = 3.5
+"""A backup that a timer starts is reported after this many intervals. It may omit weekends."""
+
 
 def expected_service_problems(status: ClusterStatus) -> Iterator[Problem]:
     """Like `service_problems`, without the silent archivers that the archive's check reports."""
     down = {str(each.address) for each in status.archive.down} if status.archive else set()
+    # The leader measures silence only since its election, but the replicas store the last backup.
+    backup_s = 0 if status.backup is None else status.backup.age_s
     services = [
-        each
+        replace(each, silent_s=max(each.silent_s, backup_s)) if each.report.interval_s else each
         for each in status.services or ()
         if each.error
         or each.report.kind is not ServiceKind.ARCHIVER
@@ -45,9 +50,15 @@ def service_problems(services: Sequence[ServiceStatus], contacts: Contacts) -> I
             peers = [each.report for each in services if each.report.kind is report.kind]
             yield from reachability_problems(report, [e for e in running if e.kind is report.kind])
             yield from _address_problems(report, peers, contacts)
-        elif service.state is not ServiceState.UNKNOWN:
+        elif _is_down(service):
             text = f"{_title(report)} {state_text(service)}"
             yield Problem(ProblemCode.SERVICE_DOWN, subject_of(report), text, _remedy(report))
+
+
+def _is_down(service: ServiceStatus) -> bool:
+    if service.state is ServiceState.SCHEDULED:
+        return service.silent_s > _LATE_INTERVALS * service.report.interval_s
+    return service.state is not ServiceState.UNKNOWN
 
 
 def subject_of(report: ServiceReport) -> str:
@@ -60,6 +71,11 @@ def state_text(service: ServiceStatus) -> str:
     silence, task = duration_text(service.silent_s), service.report.task
     if service.state is ServiceState.FAILED:
         return f"has exited with an error: {escape_name(service.error)}"
+    if service.state is ServiceState.NOT_STARTED:
+        return "has never started"
+    if service.state is ServiceState.SCHEDULED:
+        interval = duration_text(service.report.interval_s)
+        return f"runs every {interval}, and last ran {silence} ago"
     if service.state is ServiceState.STOPPED:
         return f"was stopped {silence} ago"
     if service.state is not ServiceState.RUNNING:
@@ -101,7 +117,7 @@ def _address_problems(
         )
         if error is None or is_elsewhere:
             why = error or "the host is unknown here"
-            yield Problem(ProblemCode.STATUS_INCOMPLETE, subject_of(report), f"{text} ({why})")
+            yield Problem(ProblemCode.ADDRESS_ELSEWHERE, subject_of(report), f"{text} ({why})")
         else:
             remedy = "check the firewall, and the address that it advertises"
             code = ProblemCode.SERVICE_UNREACHABLE

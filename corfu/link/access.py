@@ -182,6 +182,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.ReportCertificate: "running a gateway",
     messages.ReportLogins: "running a gateway",
     messages.ServiceHeartbeat: "running a gateway, a mirror or a backup",
+    messages.AddService: "adding a service",
     messages.RemoveService: "removing a service",
     messages.ReportPulsarGateway: "running a gateway",
     messages.ListRights: "listing rights and quotas",

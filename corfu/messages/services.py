@@ -123,6 +123,7 @@ class ServiceReport(Struct, frozen=True):
         listeners: The titles of a Kafka gateway's listeners.
         is_standby: Whether it waits outside its group, because it lacks a listener of the others.
         reachability: Set for a gateway, unless it is starting or on standby.
+        interval_s: The time between the runs of a backup that a timer starts, or 0.
     """
 
     kind: ServiceKind
@@ -136,6 +137,7 @@ class ServiceReport(Struct, frozen=True):
     listeners: tuple[str, ...] = ()
     is_standby: bool = False
     reachability: Reachability | None = None
+    interval_s: int = 0
 
 
 @numbered(540, Role.WRITER)
@@ -155,9 +157,17 @@ class RemoveService(SequencerMessage, frozen=True):
     name: str
 
 
+@numbered(545, Role.ADMIN)
+class AddService(SequencerMessage, frozen=True):
+    """Expect a service before its first start, unless it is expected or is a promoted mirror."""
+
+    kind: ServiceKind
+    name: str
+
+
 @numbered(542, reply=True)
 class ServiceUpdated(SequencerMessage, frozen=True):
-    """Reply to `ServiceHeartbeat` and `RemoveService`.
+    """Reply to `ServiceHeartbeat`, `AddService` and `RemoveService`.
 
     `advice` is set for a report with a `reachability`, unless the leader is too new to know.
     """
@@ -174,6 +184,9 @@ class ServiceState(enum.IntEnum):
     SILENT = 3
     STOPPED = 4
     FAILED = 5
+    NOT_STARTED = 6
+    SCHEDULED = 7
+    """A backup that a timer starts is between two runs."""
 
 
 class ServiceStatus(Struct, frozen=True):

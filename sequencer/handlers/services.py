@@ -15,12 +15,14 @@ from corfu.cluster.addresses import is_loopback, is_unspecified
 from corfu.cluster.features import ClusterFeature
 from corfu.errors import LimitError
 from corfu.formats import schema
+from corfu.keys import KeyName, Role, role_of
 from corfu.messages import (
     REPORT_INTERVAL_S,
     REPORT_TEXT_BYTES_MAX,
     REPORT_VALID_S,
     SERVICE_REPORT_BYTES_MAX,
     SERVICES_MAX,
+    AddService,
     ArchiverInfo,
     GatewayAdvice,
     GetServices,
@@ -40,15 +42,20 @@ from corfu.messages import (
     ServiceStatus,
     ServiceUpdated,
 )
+from corfu.sequencer.state.credentials import rules_of
 from corfu.sequencer.state.directory import Kind
 from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.services import (
+    NOT_STARTED,
     ExpectService,
     ForgetService,
     ServiceId,
+    ServiceRow,
     expected_services,
+    row_of,
 )
-from corfu.types import Address
+from corfu.sequencer.state.tenants import is_marked
+from corfu.types import Address, RequestId
 
 from .context import HandlerContext
 from .gateway_ranking import GatewayRanking
@@ -60,6 +67,9 @@ ALL_REPORTED_S = 2 * REPORT_INTERVAL_S
 
 _PEERS_MAX = 128
 """A gateway probes at most this many listeners, so that its report fits in a heartbeat."""
+
+_ADDRESSES_MAX = 16
+"""A gateway has at most this many listeners."""
 
 _REPLACEABLE_S = 3 * REPORT_INTERVAL_S
 """The silence after which a new service takes the place of another, before that is reported."""
@@ -73,6 +83,8 @@ class _Heard(Struct):
     at: float
     is_stopping: bool
     error: str
+    task_at: float
+    """When the task in the report was heard."""
 
 
 class ServiceHandler:
@@ -91,9 +103,11 @@ class ServiceHandler:
         self._leader = leader
         self._heard: dict[ServiceId, _Heard] = {}
         self._leads_since: float | None = None
+        self.key_of_request: Callable[[RequestId], KeyName | None] = lambda _: None
         self.requests: dict[type[Message], RequestHandler] = {
             ServiceHeartbeat: self._on_heartbeat,
             GetServices: self._on_get,
+            AddService: self._on_add,
             RemoveService: self._on_remove,
             ReportKinesisGateway: self._on_old_report,
             ReportPulsarGateway: self._on_old_report,
@@ -127,20 +141,22 @@ class ServiceHandler:
     def statuses(self, now: float) -> list[ServiceStatus]:
         """Return the expected and the running services, by kind and name."""
         self._forget_unexpected(now)
-        errors = expected_services(self._core.directory)
-        ids = sorted({*errors, *self._heard})
-        return [self._status(id_, errors.get(id_, ""), now) for id_ in ids]
+        rows = expected_services(self._core.directory)
+        ids = sorted({*rows, *self._heard})
+        return [self._status(id_, rows.get(id_, ServiceRow()), now) for id_ in ids]
 
-    def _status(self, id_: ServiceId, error: str, now: float) -> ServiceStatus:
+    def _status(self, id_: ServiceId, row: ServiceRow, now: float) -> ServiceStatus:
         if (heard := self._heard.get(id_)) is None:
-            report, silent_s = ServiceReport(*id_), now - self.mark_leading(now)
-            state = ServiceState.UNKNOWN
+            report, silent_s, error = ServiceReport(*id_), now - self.mark_leading(now), row.error
+            state = ServiceState.UNKNOWN if row.has_started else ServiceState.NOT_STARTED
         else:
             report, silent_s, error = heard.report, now - heard.at, heard.error
             state = ServiceState.STOPPED if heard.is_stopping else ServiceState.RUNNING
         if error:
             state = ServiceState.FAILED
-        elif silent_s >= REPORT_VALID_S and state is not ServiceState.STOPPED:
+        elif row.interval_s and (heard is None or not _is_running(heard, now)):
+            report, state = replace(report, interval_s=row.interval_s), ServiceState.SCHEDULED
+        elif silent_s >= REPORT_VALID_S and state in (ServiceState.UNKNOWN, ServiceState.RUNNING):
             state = ServiceState.SILENT
         return ServiceStatus(report, state, int(silent_s), error)
 
@@ -167,38 +183,55 @@ class ServiceHandler:
         self, report: ServiceReport, now: float, *, is_stopping: bool = False, error: str = ""
     ) -> None:
         """Record a heartbeat, and propose the service's row if that is missing or outdated."""
-        id_, directory = ServiceId(report.kind, report.name), self._core.directory
+        id_, task_at = ServiceId(report.kind, report.name), now
         before = self._heard.get(id_)
         first_at = now if before is None else before.first_at
-        self._heard[id_] = _Heard(report, first_at, now, is_stopping, error)
-        if (row := directory.get(Kind.SERVICE, id_.key)) is not None:
-            if row != error.encode():
-                self._propose(ExpectService(id_, error), now)
-        elif report.is_expected and not is_stopping and self._is_upgraded:
-            self._add(id_, first_at, now)
+        if report.kind is ServiceKind.ARCHIVER and before is not None and report.task is None:
+            # An archiver reports a stalled task between its usual heartbeats.
+            task_at = before.task_at
+            if now - task_at < ALL_REPORTED_S:
+                report = replace(report, task=before.report.task)
+        self._heard[id_] = _Heard(report, first_at, now, is_stopping, error, task_at)
+        if (row := row_of(self._core.directory, id_)) is not None:
+            new = ServiceRow(error, report.interval_s if report.is_expected else row.interval_s)
+            if new != row:
+                self._propose(ExpectService(id_, new), now)
+        elif self._is_upgraded and report.interval_s:
+            self._propose(ExpectService(id_, ServiceRow(interval_s=report.interval_s)), now)
+        elif self._is_upgraded and not is_stopping:
+            self._add(id_, first_at, now, is_expected=report.is_expected)
 
     @property
     def _is_upgraded(self) -> bool:
         return self._core.directory.is_enabled(ClusterFeature.RELEASE_0_7)
 
-    def _add(self, id_: ServiceId, first_at: float, now: float) -> None:
-        """Add a row. A gateway or an archiver at a new address replaces one that has ended.
+    def _add(self, id_: ServiceId, first_at: float, now: float, *, is_expected: bool) -> None:
+        """Add a row, in place of one whose name a deployment could not know.
 
-        That is undecided while one of its kind has sent no heartbeat since `first_at`.
+        Otherwise, a gateway or an archiver at a new address replaces one that has ended. That is
+        undecided while one of its kind has sent no heartbeat since `first_at`.
         """
+        # A first backup may take hours, and its deployment already expects it.
+        if not (is_expected or id_.kind is ServiceKind.BACKUP):
+            return
+        rows = expected_services(self._core.directory)
+        others = {k: row for k, row in rows.items() if k.kind is id_.kind is not ServiceKind.MIRROR}
+        waiting = (k for k, row in others.items() if not row.has_started and k not in self._heard)
+        if (other := next(waiting, None)) is not None:
+            self._propose(ExpectService(id_, ServiceRow(), other.name), now)
+            return
+        if not is_expected:
+            return
         is_undecided = False
-        if id_.kind not in (ServiceKind.MIRROR, ServiceKind.BACKUP):
-            for other in expected_services(self._core.directory):
-                if other.kind is not id_.kind:
-                    continue
-                heard = self._heard.get(other)
-                at = self.mark_leading(now) if heard is None else heard.at
-                if now - at >= _REPLACEABLE_S or (heard is not None and heard.is_stopping):
-                    self._propose(ExpectService(id_, replaces=other.name), now)
-                    return
-                is_undecided |= at <= first_at
+        for other in () if id_.kind is ServiceKind.BACKUP else others:
+            heard = self._heard.get(other)
+            at = self.mark_leading(now) if heard is None else heard.at
+            if now - at >= _REPLACEABLE_S or (heard is not None and heard.is_stopping):
+                self._propose(ExpectService(id_, ServiceRow(), other.name), now)
+                return
+            is_undecided |= at <= first_at
         if not is_undecided:
-            self._propose(ExpectService(id_), now)
+            self._propose(ExpectService(id_, ServiceRow()), now)
 
     def _propose(self, command: ExpectService, now: float) -> None:
         """Propose a row. If that fails, the next heartbeat repeats it."""
@@ -212,7 +245,7 @@ class ServiceHandler:
 
     async def _on_heartbeat(self, message: ServiceHeartbeat) -> Message:
         sender, now = self._leader.sender_of(message), self._leader.now
-        report = _as_reached(message.report, sender)
+        report = self._authorized(_as_reached(message.report, sender), message.request)
         self._check(report, message.error)
         self.record(report, now, is_stopping=message.is_stopping, error=message.error)
         is_unnamed = report.name != message.report.name
@@ -222,6 +255,22 @@ class ServiceHandler:
         if report.reachability is None:
             return ServiceUpdated(message.request)
         return ServiceUpdated(message.request, self._advise(report, sender, now))
+
+    def _authorized(self, report: ServiceReport, request: RequestId) -> ServiceReport:
+        """Refuse a service that a key cannot run, and omit addresses that nobody may contact.
+
+        While keys are required, only a server's request names no key (rule `own-name-only`).
+        """
+        key, kind, directory = self.key_of_request(request), report.kind, self._core.directory
+        if key is not None and (
+            kind is ServiceKind.ARCHIVER
+            or (kind is ServiceKind.BACKUP and role_of(key) < Role.ADMIN)
+        ):
+            raise RejectedError(f"this key cannot report as the {kind.noun} {report.name!r}")
+        rules = rules_of(directory)
+        is_trusted = key is None or is_marked(directory, key) or not (rules and rules.required)
+        count = _ADDRESSES_MAX if kind.is_gateway and is_trusted else 0
+        return replace(report, addresses=report.addresses[:count])
 
     def _advise(self, report: ServiceReport, sender: Address, now: float) -> GatewayAdvice | None:
         """Rank the gateways of a report's kind again, and return the advice for its sender."""
@@ -279,6 +328,14 @@ class ServiceHandler:
                 break
             count += 1
         return ServicesAre(message.request, tuple(rest[:count]), count < len(rest))
+
+    async def _on_add(self, message: AddService) -> Message:
+        self._leader.require_upgrade()
+        self._check(ServiceReport(message.kind, message.name), "")
+        command = ExpectService(ServiceId(message.kind, message.name), NOT_STARTED)
+        if command.problem(self._core.directory) is None:
+            await self._leader.decide(command)
+        return ServiceUpdated(message.request)
 
     async def _on_remove(self, message: RemoveService) -> Message:
         id_ = ServiceId(message.kind, message.name)

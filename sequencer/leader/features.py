@@ -6,7 +6,7 @@ Asynchronous, using only the ports.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from corfu.cluster.exposure import exposure_problems
 from corfu.cluster.features import NEWEST_VERSION, OLDEST_VERSION, ClusterFeature
@@ -17,6 +17,7 @@ from corfu.sequencer.state.directory import OpenDirectory
 from corfu.sequencer.state.idle_archive import OpenIdleArchive
 from corfu.sequencer.state.membership import joining_replicas
 from corfu.sequencer.state.model import enabling_command
+from corfu.sequencer.state.services import NOT_STARTED, ExpectService, ServiceId
 from corfu.version import is_previous_release
 
 from .context import TermContext
@@ -57,6 +58,14 @@ def _initial_command(context: TermContext, feature: ClusterFeature) -> OpenDirec
     if wants_archive and feature is OpenIdleArchive.feature:
         return OpenIdleArchive(feature.version)
     return enabling_command(feature)
+
+
+async def expect_first_services(context: TermContext, services: Sequence[ServiceId]) -> None:
+    """Add the services of the bootstrap, unless the cluster has had an epoch."""
+    is_enabled = context.core.directory.is_enabled(ClusterFeature.RELEASE_0_7)
+    if is_enabled and not context.state.active.epoch:
+        for each in services:
+            await context.decide(ExpectService(each, NOT_STARTED))
 
 
 async def enable_keys(context: TermContext) -> None:

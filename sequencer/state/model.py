@@ -20,7 +20,7 @@ from corfu.cluster.goals import Goal, GoalRecord
 from corfu.cluster.layout import Layout, Leader, Replica, Segment, Unit, problems
 from corfu.errors import UsageError, WireError
 from corfu.formats import schema
-from corfu.messages import ChainLoss
+from corfu.messages import ChainLoss, ServiceKind
 from corfu.types import (
     NO_BALLOT,
     NO_INCARNATION,
@@ -90,7 +90,7 @@ from .policies import (
 from .removal import DeleteStreams, KeepStreams, OpenRemoval, StartRemoval
 from .retention import ChangeRetention, RecordTailSample
 from .server_ids import ReserveIds
-from .services import ExpectService, ForgetService
+from .services import ExpectService, ForgetService, ServiceId
 from .table_trim import TrimStreams
 from .tenants import ChangeKeyRights, ChangeMark, OpenTenants
 from .wiped_servers import ForgetServers
@@ -755,6 +755,8 @@ class Bootstrap(Struct, frozen=True):
     """Whether the cluster requires keys from its start."""
     is_open: bool = False
     """Whether the operator has chosen to run it without keys, also beyond loopback."""
+    services: tuple[ServiceId, ...] = ()
+    """The services that it expects from its start."""
 
     def layout(self) -> Layout:
         """Return the layout of epoch 0, which is the base of the first epoch and never served."""
@@ -838,6 +840,7 @@ def encode_bootstrap(bootstrap: Bootstrap) -> str:
             "address": [one.address.host, one.address.port],
         }
 
+    services = [[kind.label, name] for kind, name in bootstrap.services]
     return json.dumps(
         {
             "cluster": bootstrap.cluster.hex(),
@@ -848,6 +851,7 @@ def encode_bootstrap(bootstrap: Bootstrap) -> str:
             "min_replicas": bootstrap.min_replicas,
             **({"keys": True} if bootstrap.keys else {}),
             **({"open": True} if bootstrap.is_open else {}),
+            **({"services": services} if services else {}),
         },
         indent=2,
     )
@@ -870,6 +874,10 @@ def decode_bootstrap(text: str) -> Bootstrap:
             min_replicas=int(parsed["min_replicas"]),
             keys=bool(parsed.get("keys")),
             is_open=parsed.get("open") is True,
+            services=tuple(
+                ServiceId(ServiceKind[str(kind).upper()], str(name))
+                for kind, name in parsed.get("services", ())
+            ),
         )
     except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
         raise UsageError(f"bootstrap: not JSON of the expected shape: {error!r:.200}") from error

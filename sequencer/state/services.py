@@ -1,14 +1,16 @@
 """The directory's table of expected services (rule `expected-until-removed`). No I/O.
 
-A row holds the error with which its service has exited, or nothing. The commands need
-`ClusterFeature.RELEASE_0_7`.
+The commands need `ClusterFeature.RELEASE_0_7`.
 """
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
+from msgspec import Struct
+
 from corfu.errors import LimitError
+from corfu.formats import schema
 from corfu.messages import SERVICES_MAX, ServiceKind
 
 from .directory import Directory, DirectoryCommand, Kind
@@ -27,16 +29,39 @@ class ServiceId(NamedTuple):
         return bytes([self.kind]) + self.name.encode()
 
 
-def expected_services(directory: Directory) -> dict[ServiceId, str]:
-    """Return the expected services, each with its final error or ""."""
+class ServiceRow(Struct, frozen=True):
+    """What the cluster stores about an expected service.
+
+    Attributes:
+        error: The error with which it has exited, or "".
+        interval_s: The time between the runs of a backup that a timer starts, or 0.
+        has_started: False for a service that a deployment has added, until its first heartbeat.
+    """
+
+    error: str = ""
+    interval_s: int = 0
+    has_started: bool = True
+
+
+NOT_STARTED = ServiceRow(has_started=False)
+
+
+def row_of(directory: Directory, service: ServiceId) -> ServiceRow | None:
+    """Return a service's row, if it is expected."""
+    row = directory.get(Kind.SERVICE, service.key)
+    return None if row is None else schema.unpack(ServiceRow, row)
+
+
+def expected_services(directory: Directory) -> dict[ServiceId, ServiceRow]:
+    """Return the rows of all expected services."""
     return {
-        ServiceId(ServiceKind(key[0]), key[1:].decode()): error.decode()
-        for key, error in directory.entries(Kind.SERVICE).items()
+        ServiceId(ServiceKind(key[0]), key[1:].decode()): schema.unpack(ServiceRow, row)
+        for key, row in directory.entries(Kind.SERVICE).items()
     }
 
 
 def forget_services(directory: Directory) -> None:
-    """Remove all rows, for a new cluster that has other services."""
+    """Remove all rows, for a restored or outdated directory. Running services add theirs again."""
     for key in list(directory.entries(Kind.SERVICE)):
         directory.remove(Kind.SERVICE, key)
 
@@ -45,7 +70,7 @@ class ExpectService(DirectoryCommand, frozen=True):
     """Command that stores a service's row, in place of the one of its kind named `replaces`."""
 
     service: ServiceId
-    error: str = ""
+    row: ServiceRow
     replaces: str = ""
 
     def problem(self, directory: Directory) -> str | None:
@@ -53,6 +78,8 @@ class ExpectService(DirectoryCommand, frozen=True):
         rows, (kind, name) = directory.entries(Kind.SERVICE), self.service
         if kind is ServiceKind.MIRROR and is_promoted(directory, name):
             return f"mirror {name} is promoted"
+        if not self.row.has_started and self.service.key in rows:
+            return f"{kind.noun} {name} is already expected"
         if self.replaces:
             is_first = self.service.key not in rows and ServiceId(kind, self.replaces).key in rows
             return None if is_first else f"{self.replaces} is already replaced"
@@ -63,7 +90,7 @@ class ExpectService(DirectoryCommand, frozen=True):
         """Store the row."""
         if (problem := self.problem(directory)) is None:
             directory.remove(Kind.SERVICE, ServiceId(self.service.kind, self.replaces).key)
-            directory.put(Kind.SERVICE, self.service.key, self.error.encode())
+            directory.put(Kind.SERVICE, self.service.key, schema.pack(self.row))
         return problem
 
 

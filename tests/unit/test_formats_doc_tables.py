@@ -41,6 +41,7 @@ from corfu.formats.schema import field_names, is_struct
 from corfu.messages import KINDS
 from corfu.runtime import key_manager
 from corfu.runtime.known_replicas import REPLICAS_NAME
+from corfu.sequencer.first_services import SERVICES_NAME
 from corfu.sequencer.handlers.maintenance import WINDOWS_NAME
 from corfu.sequencer.listen_policy import POLICY_NAMES
 from corfu.sequencer.paxos import storage
@@ -254,7 +255,7 @@ def test_every_release_has_a_sample_folder_that_a_test_opens() -> None:
         for name in stored
         if re.fullmatch(r"[0-9a-f]{7,8}(_retention|_disasters|_on_52516c63)?|version_[0-9]+", name)
         or name in ("admin_changes", "erasures", "extended_appends", "group_keys", "holds")
-        or name in ("hash_chain", "inventory", "listen_policy", "promoted")
+        or name in ("hash_chain", "inventory", "listen_policy", "promoted", "services")
     }
     rows = rows_of("Formats by release")
     assert {name for row in rows for name in row[3].split(", ")} == folders
@@ -284,6 +285,7 @@ def test_files_of_a_folder_have_the_names_of_the_code() -> None:
         f"`{storage.BACKUP_NAME}`",
         f"`{storage.OUTDATED_PREFIX}<digest>`",
         f"`{WINDOWS_NAME}`",
+        f"`{SERVICES_NAME}`",
         f"`{corfu.embedded.names.STREAMS_NAME}`",
         f"`{corfu.embedded.group_file.GROUPS_NAME}`",
         f"`{key_manager.RULES_NAME}`",

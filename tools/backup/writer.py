@@ -25,9 +25,9 @@ from corfu.archiver.stores.store import ArchiveStore, BadFileError, DiskFullErro
 from corfu.archiver_connection import NO_ARCHIVER
 from corfu.client.journal_usage import read_journal_usage
 from corfu.client.log_client import LogClient
-from corfu.client.services import report_text, reporting
+from corfu.client.services import report_run, report_text, reporting
 from corfu.cluster.layout import join_ranges
-from corfu.errors import UnavailableError, UsageError
+from corfu.errors import CorfuError, UnavailableError, UsageError
 from corfu.messages import ReportBackup, ServiceKind, ServiceReport, StoredFile
 from corfu.ports import UnansweredError
 from corfu.sequencer.state.archive import progress_of
@@ -69,6 +69,7 @@ from .newest_series import (
     read_newest_series,
 )
 from .rows import parts_of_row
+from .schedule import read_interval
 from .snapshot import Snapshot, fetch_cluster_ms, fetch_requires_keys, fetch_snapshot
 from .stores import SharedFolder
 
@@ -184,6 +185,16 @@ class BackupWriter:
                         self._warn(f"the backup is falling behind, and keeps trying: {problem}")
                     next_at = endpoint.now() + _RETRY_S
                 await endpoint.sleep(max(0.0, next_at - endpoint.now()))
+
+    async def report_run(self, url: str) -> None:
+        """After a single point, let the cluster expect more if a timer seems to add them."""
+        try:
+            interval_s = await read_interval(self._store, self._listing)
+            report = ServiceReport(ServiceKind.BACKUP, report_text(url), installed_version())
+            report = replace(report, is_expected=interval_s > 0, interval_s=interval_s)
+            await report_run(self._log, report)
+        except CorfuError as error:
+            self._warn(f"the restore point is complete, but corfu status may not show it: {error}")
 
     def _progress(self, text: str) -> None:
         self._log.tasks.progressed(_TASK)

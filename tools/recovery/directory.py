@@ -73,6 +73,7 @@ from corfu.sequencer.state.policies import (
     store_state,
 )
 from corfu.sequencer.state.retention import ChangeRetention, retention_of
+from corfu.sequencer.state.services import forget_services
 from corfu.text.display import retention_text
 from corfu.text.escaping import escape_name
 from corfu.types import Offset, Position, Range, Slot, StreamId
@@ -151,6 +152,7 @@ class DirectoryUpdate:
         for stream in all_guarded(directory):
             self._execute(RecordPlainWriters(stream.name))
         forget_holds(directory, Kind.SUBSCRIPTION_HOLD)
+        forget_services(directory)
         fence = max([highest_fence(directory), *(() if topics is None else topics.fences)])
         restart_groups(
             directory, Position(self._log.end, 0), fence + generations * _NUMBERS_SKIPPED

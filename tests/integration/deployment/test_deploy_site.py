@@ -43,8 +43,8 @@ def test_deployment_serves_kafka_and_survives_the_loss_of_a_machine(tmp_path):
         folder = tmp_path / "clicks"
         site = Site(operator, {each.address: each for each in servers}, folder / "admin.key")
         assert "gateway-1 needs a key" in "".join(install(each, folder) for each in servers)
-        site.healthy()
-        assert "keys: required\n" in site.output("status")
+        site.until(lambda: b"has never started" in site.corfu("status").stdout)
+        assert b"keys: required\n" in site.corfu("status").stdout
         assert "CORFU_KEY" in complaint(site.with_key("").corfu("status"))
 
         key = first.disk / "lib" / "setup" / "gateway.key"
@@ -53,6 +53,7 @@ def test_deployment_serves_kafka_and_survives_the_loss_of_a_machine(tmp_path):
         assert first.output("sh", INSTALL).count("formatted already") == 2
         assert not list((first.disk / "lib").rglob("*.key"))
         site.until(lambda: "ready" in first.log("gateway-1"))
+        site.healthy()
         operator.output(sys.executable, "-c", PRODUCE, f"{first.address}:7092", password)
 
         # The machine loses everything, and is installed again from the operator's unused copy.

@@ -7,11 +7,15 @@ import pytest
 from msgspec.structs import replace
 
 import corfu
+from corfu.admin.admin_client import AdminClient
 from corfu.admin.placement import retire_archivers
-from corfu.admin.services import contact_services, read_services, remove_service
+from corfu.admin.services import add_service, contact_services, read_services, remove_service
+from corfu.admin.status import collect_status
+from corfu.client.directory.keys import KeyAdmin
 from corfu.client.services import reporting
 from corfu.errors import UsageError
-from corfu.health.services import service_problems
+from corfu.health.services import expected_service_problems, service_problems
+from corfu.keys import Role
 from corfu.messages import (
     SERVICES_MAX,
     ServiceHeartbeat,
@@ -20,16 +24,21 @@ from corfu.messages import (
     ServiceUpdated,
     UnfinishedTask,
 )
+from corfu.sequencer.first_services import write_first_services
 from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state.services import ServiceId
+from corfu.tools.backup import schedule
 from corfu.tools.lab.sim.gateway.kafka_hosts import GatewayHost
+from corfu.tools.lab.sim.machine.object_store import SimObjectStore
 from corfu.tools.mirror.copier import Mirror
 from corfu.tools.mirror.promotion import Promotion
 from corfu.tools.mirror.state import GapError, MirrorSpec, MirrorStoppedError
 from corfu.tools.mirror.status import MirrorMonitor
 from corfu.types import Address
+from tests.sim.archive.cluster import ArchiveScenario, archive_test
 from tests.sim.archive.placement import placed_archive, placed_test
 from tests.sim.backup import Source, ignore
-from tests.sim.cluster import cluster_test
+from tests.sim.cluster import cluster_test, keyed_test
 from tests.sim.gateways import Scenario, scenario_test
 from tests.sim.mirrors import catch_up, differences, opened, running, two_clusters
 
@@ -201,11 +210,141 @@ async def test_archiver_is_expected_until_it_is_retired(scenario):
     await asyncio.sleep(1)
     (problem,) = await problems(scenario)
     assert problem.startswith(f"archiver {first.address} has exited with an error: its folder is")
+    # It may have the only copy of a file.
+    first.kill()
+    first.start()
+    await asyncio.sleep(5)
     await retire_archivers(log, [first.address, second.address], 10, force=True)
     await asyncio.sleep(10)
+    first.kill()
     second.kill()
     await asyncio.sleep(20)
     assert (await names(scenario), await problems(scenario)) == ([str(third.address)], [])
+
+
+def test_archiver_reports_a_request_to_its_bucket_that_hangs():
+    async def check(scenario):
+        log = await scenario.archive_on(store="s3://b")
+        await asyncio.sleep(200)
+        assert await problems(scenario) == []
+        put, is_repaired = store.put, asyncio.Event()
+
+        async def hanging_put(*arguments, **options):
+            await is_repaired.wait()
+            await put(*arguments, **options)
+
+        store.put = hanging_put
+        await log.append(b"x")
+        await asyncio.sleep(65)
+        for _ in range(10):
+            (problem,) = await problems(scenario)
+            assert problem.startswith(f"archiver {host.address} has been trying to write ")
+            await asyncio.sleep(0.7)
+        is_repaired.set()
+        await asyncio.sleep(6)
+        assert await problems(scenario) == []
+
+    stores = {"s3://b": None}
+    scenario = ArchiveScenario(stores=stores)
+    store = stores["s3://b"] = SimObjectStore(scenario)
+    (host,) = scenario.archivers
+    scenario.play(check)
+
+
+@archive_test()
+async def test_archiver_reports_a_deadlock_of_one_task_while_the_others_work(scenario):
+    log, (host,) = await scenario.archive_on(), scenario.archivers
+    await asyncio.sleep(5)
+    host.process.archive.handover.step = asyncio.Event().wait
+    for _ in range(60):
+        await log.append(b"x")
+        await asyncio.sleep(1)
+    (problem,) = await problems(scenario)
+    assert "has been trying to finish a step of its files task" in problem
+
+
+def test_services_of_the_bootstrap_are_expected_before_they_start():
+    async def check(scenario):
+        await asyncio.sleep(8)
+        assert await names(scenario) == ["absent:9092", "gateway1:9092", "backup-1"]
+        assert ["has never started" in each for each in await problems(scenario)] == [True] * 2
+        await remove_service(log := await scenario.log(), ServiceKind.KAFKA, "absent:9092")
+        await send(log, ServiceReport(ServiceKind.BACKUP, "s3://b", is_expected=False))
+        await asyncio.sleep(1)
+        await elect_another_leader(scenario)
+        await add_service(log, ServiceKind.KAFKA, "gateway1:9092")
+        await add_service(log, ServiceKind.MIRROR, "east")
+        await send(log, ServiceReport(ServiceKind.MIRROR, "west"))
+        await asyncio.sleep(1)
+        assert await names(scenario) == ["gateway1:9092", "east", "west", "s3://b"]
+        (problem,) = await problems(scenario)
+        assert problem.startswith("mirror east has never started")
+
+    scenario = Scenario(1, replicas=3)
+    first = [ServiceId(ServiceKind.KAFKA, each) for each in ("absent:9092", "gateway1:9092")]
+    for host in scenario.replicas:
+        write_first_services(host.disk, [*first, ServiceId(ServiceKind.BACKUP, "backup-1")])
+    scenario.play(check)
+
+
+@pytest.mark.rule("reports-need-rights")
+@keyed_test(replicas=1)
+async def test_key_reports_only_what_it_may_run(world):
+    async def log_with(key):
+        world.client_key = lambda _: key
+        return await world.log()
+
+    admin, reader = await world.log(), await log_with(await world.create("viewer", Role.READER))
+    writer, marked = [await log_with(await world.create(each)) for each in ("shop", "gateway")]
+    tenants = KeyAdmin(world.tool(world.first.first_admin())).tenants
+    await tenants.mark_gateway("gateway", world.within())
+    addresses = tuple(Address("a", port) for port in range(1, 100))
+    report = ServiceReport(ServiceKind.KAFKA, "a", addresses=addresses)
+    for kind in (ServiceKind.ARCHIVER, ServiceKind.BACKUP):
+        with pytest.raises(UsageError, match="cannot report"):
+            await send(writer, replace(report, kind=kind))
+    for change in (add_service, remove_service):
+        with pytest.raises(UsageError, match="admin"):
+            await change(marked, ServiceKind.KAFKA, "a")
+    with pytest.raises(UsageError, match="writer"):
+        await send(reader, report)
+    await send(writer, report)
+    await send(marked, replace(report, name="b"))
+    await send(admin, replace(report, kind=ServiceKind.BACKUP))
+    assert [len(each.report.addresses) for each in await read_services(admin)] == [0, 16, 0]
+
+
+def test_backup_that_a_timer_starts_is_reported_once_it_has_stopped(monkeypatch):
+    monkeypatch.setattr(schedule, "_INTERVAL_S_MIN", 20)
+
+    async def run_after(source, pause_s):
+        await asyncio.sleep(pause_s)
+        await (writer := await source.writer(series_s=40)).add_point()
+        await writer.report_run("s3://b")
+        await writer._log.close()
+
+    async def late(source):
+        client = AdminClient((await source.log()).endpoint)
+        cluster = ",".join(map(str, source.sequencers))
+        status = await collect_status(client, cluster, 5, source.loop.time)
+        return list(map(str, expected_service_problems(status)))
+
+    async def check(source):
+        for pause_s in (0, 3, 3, 30):
+            await run_after(source, pause_s)
+        assert await names(source) == []
+        await run_after(source, 30)
+        await run_after(source, 5)
+        await asyncio.sleep(90)
+        assert (await names(source), await late(source)) == (["s3://b"], [])
+        await elect_another_leader(source)
+        await asyncio.sleep(25)
+        (problem,) = await late(source)
+        assert problem.startswith("backup s3://b runs every 3")
+        await run_after(source, 0)
+        assert (await late(source), source.warnings) == ([], [])
+
+    Source(archivers=0, replicas=3).play(check)
 
 
 def test_backup_is_expected_only_if_it_follows_and_reports_its_obstacle():

@@ -49,8 +49,8 @@ def test_failure_of_a_task_that_no_longer_runs_expires():
         ({"a1": "no reply"}, ["service_unreachable"]),
         ({"a1": "no reply", "b1": "no reply"}, ["service_unreachable"] * 2),
         ({"a2": "no reply"}, ["service_unreachable"]),
-        ({"a2": "no reply", "b2": "no reply"}, ["status_incomplete"] * 2),
-        ({"a1": None}, ["status_incomplete"]),
+        ({"a2": "no reply", "b2": "no reply"}, ["address_elsewhere"] * 2),
+        ({"a1": None}, ["address_elsewhere"]),
     ],
 )
 def test_listener_for_another_network_is_only_a_note(errors, codes):

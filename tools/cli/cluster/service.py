@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from corfu.admin.services import read_services, remove_service
+from corfu.admin.services import add_service, read_services, remove_service
 from corfu.client.log_client import LogClient
 from corfu.health.services import service_json, state_text
 from corfu.keys import Role
@@ -24,13 +24,13 @@ Examples:
   corfu service list
   corfu service remove kafka 10.0.0.3:9092
 
-The cluster expects a service from its first start on, and is degraded while it is not running. A
-gateway or an archiver that starts at a new address takes the place of one that has ended. A
-promotion removes a mirror, and corfu archive retire an archiver.
+The cluster expects a service from its deployment or its first start on, and is degraded while it is
+not running. A gateway or an archiver that starts at a new address takes the place of one that has
+ended. A promotion removes a mirror, and corfu archive retire an archiver.
 """
 )
 def service() -> None:
-    """List or remove the gateways, archivers, mirrors and backups that are expected."""
+    """List, add or remove the gateways, archivers, mirrors and backups that are expected."""
 
 
 @service.command("list", epilog="\b\nExamples:\n  corfu service list -o json")
@@ -46,6 +46,20 @@ def list_(opts: CommonOptions) -> None:
         texts = each.report.name, each.report.version, state_text(each)
         table.add_row(each.report.kind.label, *map(name_cell, texts))
     table_console().print(table)
+
+
+@service.command(epilog="\b\nExamples:\n  corfu service add kafka 10.0.0.3:9092")
+@click.argument("kind", type=click.Choice(list(_KINDS)))
+@click.argument("name")
+@common_options
+def add(kind: str, name: str, opts: CommonOptions) -> None:
+    """Expect a service before its first start, as corfu deploy apply does.
+
+    Except for a mirror, the next new service of that kind takes its place if NAME does not start.
+    """
+    require_role(Role.ADMIN, "adding a service")
+    opts.run(lambda log: add_service(log, _KINDS[kind], name))
+    opts.report({"kind": kind, "name": name}, f"{_KINDS[kind].noun} {name} is expected")
 
 
 @service.command(

@@ -28,7 +28,7 @@ from .apply_plan import (
     plan_steps,
     servers_after,
 )
-from .apply_services import remove_services
+from .apply_services import add_services, remove_services, wait_for_services
 from .apply_status import ClusterStatus
 from .deploy_plan import ClusterPlan, Placement
 from .deploy_restore import RestoreSource
@@ -61,8 +61,11 @@ class Deployment(Platform, Protocol):
     def fixed_settings(self) -> dict[str, object]:
         """Return the plan's settings that the platform cannot change later."""
 
-    def create(self, inventory: Inventory, source: RestoreSource | None) -> Inventory:
-        """Write the files of a new cluster. Return the inventory with its servers."""
+    def with_first_servers(self, inventory: Inventory) -> Inventory:
+        """Add the servers of a new cluster."""
+
+    def create(self, inventory: Inventory, source: RestoreSource | None) -> None:
+        """Write the files of a new cluster."""
 
     def write(self, inventory: Inventory, cluster: str) -> None:
         """Generate all files again. This starts and stops no server."""
@@ -180,6 +183,7 @@ class Applier:
             if self.inventory != before:
                 self._save(self.inventory)
         self._deployment.write(self.inventory, max(each.cluster for each in self.inventory.servers))
+        wait_for_services(rolling)
         if exposures := rolling.exposures():
             text = f"the file is applied, but the cluster is degraded: {exposures[0]}"
             raise CommandError(text, Status.NO)
@@ -215,6 +219,8 @@ class Applier:
             self.inventory = after
             self._save(after)
         if step.action is Action.INSTALL:
+            if self.status.expects_services:
+                add_services(self._rolling, self._plan, self.inventory.servers, step.servers)
             deployment.deliver(self.inventory, step.servers, step.cluster)
             new = (deployment.service_of(each) for each in step.servers if each.phase is Phase.NEW)
             for service in dict.fromkeys(new):

@@ -38,6 +38,15 @@ class Finding(Struct, frozen=True):
 
     code: str
     severity: str
+    subject: str = ""
+
+
+class ListedService(Struct, frozen=True):
+    """An expected or running service."""
+
+    kind: str
+    name: str
+    state: str
 
 
 class Segment(Struct, frozen=True):
@@ -158,6 +167,7 @@ class ClusterStatus(Struct, frozen=True):
     last_ids: dict[str, int] = {}
     epoch: int = 0
     gateways: tuple[Gateway, ...] = ()
+    services: tuple[ListedService, ...] = ()
     can_upgrade: bool | None = None
     problems: tuple[str, ...] = ()
     findings: tuple[Finding, ...] | None = None
@@ -195,13 +205,24 @@ class ClusterStatus(Struct, frozen=True):
         return {id_ for chain in chains for id_ in chain} | {each.unit for each in self.rebuilds}
 
     @property
-    def obstacles(self) -> list[str]:
+    def obstacles(self) -> list[tuple[Finding, str]]:
         """The problems during which no server should be stopped. Release 0.6 has no codes."""
         if self.findings is None:
-            return [each for each in self.problems if not reports_loss(each)]
-        codes = (each.code for each in self.findings if each.severity != Severity.NOTE.label)
-        pairs = zip(self.problems, codes, strict=True)
-        return [problem for problem, code in pairs if code not in TOLERATED_BY_RESTARTS]
+            return [(Finding("", ""), each) for each in self.problems if not reports_loss(each)]
+        findings = (each for each in self.findings if each.severity != Severity.NOTE.label)
+        pairs = zip(findings, self.problems, strict=True)
+        return [pair for pair in pairs if pair[0].code not in TOLERATED_BY_RESTARTS]
+
+    @property
+    def expects_services(self) -> bool:
+        """Whether the cluster has a table of expected services."""
+        return self.can_upgrade is False and self._has_new_leader
+
+    @property
+    def _has_new_leader(self) -> bool:
+        version = next((each.version for each in self.replicas if each.id == self.leader), None)
+        release = release_of(version or None)
+        return release is not None and release > OLDEST_RELEASE
 
     @property
     def servers(self) -> dict[str, Member]:
@@ -222,10 +243,8 @@ class ClusterStatus(Struct, frozen=True):
     @property
     def upgrade_obstacle(self) -> str | None:
         """Why the features of the previous release may be missing; None if they are enabled."""
-        version = next((each.version for each in self.replicas if each.id == self.leader), None)
-        release = release_of(version or None)
         # A leader of a later release enables them itself, and `can_upgrade` means its own features.
-        if self.can_upgrade is False or (release is not None and release > OLDEST_RELEASE):
+        if self.can_upgrade is False or self._has_new_leader:
             return None
         if self.can_upgrade is None:
             return (

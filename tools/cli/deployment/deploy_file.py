@@ -21,6 +21,7 @@ from corfu.types import ClusterId
 
 from .apply_inventory import INVENTORY_VERSION, Inventory
 from .apply_runner import Deployment
+from .apply_services import service_of
 from .deploy_archive import with_defaults, with_new_defaults
 from .deploy_format import write_atomically
 from .deploy_plan import ArchiveDefaults, parse_plan
@@ -95,14 +96,19 @@ def create_deployment(
     )
     bootstrap.check()
     inventory = Inventory(
-        with_restore(encode_bootstrap(bootstrap), source) + "\n",
+        bootstrap="",
         servers=(),
         platform=deployment.name,
         defaults=plan.defaults,
         fixed=deployment.fixed_settings(),
         console_token=token_urlsafe(24),
     )
-    save_inventory(folder, deployment.create(inventory, source))
+    inventory = deployment.with_first_servers(inventory)
+    services = dict.fromkeys(filter(None, (service_of(plan, each) for each in inventory.servers)))
+    text = encode_bootstrap(replace(bootstrap, services=tuple(services)))
+    inventory = replace(inventory, bootstrap=with_restore(text, source) + "\n")
+    deployment.create(inventory, source)
+    save_inventory(folder, inventory)
     return bootstrap.cluster
 
 

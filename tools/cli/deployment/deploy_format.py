@@ -25,6 +25,7 @@ from corfu.runtime.portability import sync_file, sync_folder
 from corfu.runtime.private_files import open_private
 from corfu.runtime.server_command import ExitError
 from corfu.runtime.serving import LOCK_NAME, formatting, locked
+from corfu.sequencer.first_services import write_first_services
 from corfu.sequencer.listen_policy import write_policy
 from corfu.sequencer.paxos import storage as replica_storage
 from corfu.sequencer.process import format_joining, format_replacement, format_replica
@@ -231,6 +232,7 @@ def _format_replica(
             )
         if is_founding:
             write_policy(disk, is_open=bootstrap.is_open)
+            write_first_services(disk, bootstrap.services)
     text = f"formatted {folder}: replica {id_} of cluster {bootstrap.cluster.hex()}, {role}"
     return FormatResult(done=True, spare=None, text=text)
 

@@ -94,7 +94,7 @@ class Kubernetes:
             fixed["archiver_disk"] = volume_size(plan, "archiver")
         return fixed
 
-    def create(self, inventory: Inventory, source: RestoreSource | None) -> Inventory:
+    def with_first_servers(self, inventory: Inventory) -> Inventory:
         """See `Deployment`."""
         inventory = inventory.with_added(*first_members(self.plan, self._name))
         for request in self._requests():
@@ -105,13 +105,15 @@ class Kubernetes:
             replace(each, options=self._digest(each), cluster=cluster, phase=Phase.JOINED)
             for each in inventory.servers
         )
-        inventory = replace(inventory, servers=tuple(servers))
-        manifests = Manifests(self.plan, self._name, cluster, source is not None)
+        return replace(inventory, servers=tuple(servers))
+
+    def create(self, inventory: Inventory, source: RestoreSource | None) -> None:
+        """See `Deployment`."""
+        manifests = Manifests(self.plan, self._name, self.placement.cluster, source is not None)
         until = datetime.now(UTC) + timedelta(hours=FIRST_START_HOURS)
         first_start = manifests.first_start(until.isoformat(timespec="seconds"))
         objects = *_objects(manifests, inventory), first_start
         write_private(self._file, yaml_text(_HEADER, objects))
-        return inventory
 
     def write(self, inventory: Inventory, cluster: str) -> None:
         """See `Deployment`. The file no longer allows a first start."""

@@ -110,9 +110,12 @@ class Machines(abc.ABC):
         """See `Deployment`. The inventory has the address and the folder of each server."""
         return {}
 
-    def create(self, inventory: Inventory, source: RestoreSource | None) -> Inventory:
+    def with_first_servers(self, inventory: Inventory) -> Inventory:
         """See `Deployment`."""
-        inventory = self._assigner.with_first_servers(inventory, self.placement)
+        return self._assigner.with_first_servers(inventory, self.placement)
+
+    def create(self, inventory: Inventory, source: RestoreSource | None) -> None:
+        """See `Deployment`."""
         formatted = SERVERS if source and source.fills_archivers else MEMBER_ROLES
         for host in self._hosts:
             own = [each for each in inventory.servers if each.host == host]
@@ -126,7 +129,6 @@ class Machines(abc.ABC):
             if self.plan.keys and any(each.role in SERVERS for each in own):
                 key = (self._folder / CLUSTER_KEY_FILE).read_text()
                 write_private(machine / CLUSTER_KEY_FILE, key)
-        return inventory
 
     def write(self, inventory: Inventory, cluster: str) -> None:
         """See `Deployment`."""

@@ -82,9 +82,10 @@ Examples:
   corfu deploy restart clicks.toml --platform kubernetes --image corfu-log:2
 
 FILE is the cluster file. The replicas are restarted first, then the units, the archivers, the
-gateways and the other services. Each step waits until corfu status reports no problem. A unit is in
-maintenance while it restarts, so it copies only the entries that it has missed. The services keep
-their options: corfu deploy apply changes those.
+gateways and the other services. Each step waits until corfu status reports no problem, except of
+mirrors, backups and gateways that were absent before. A unit is in maintenance while it restarts,
+so it copies only the entries that it has missed. The services keep their options: corfu deploy
+apply changes those.
 
 systemd and Compose need ssh access to the machines in FILE, and an admin key if the cluster has
 keys. Kubernetes needs only kubectl, with the cluster's context selected.

@@ -4,27 +4,31 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 
 from corfu.errors import UnavailableError
+from corfu.health.problems import ProblemCode
 from corfu.health.summary import SILENT_MS
 from corfu.messages import REPORT_VALID_S
 from corfu.text.display import duration_text
 from corfu.tools.cli.common.failure import CommandError, Status
 
-from .apply_status import ClusterStatus
+from .apply_status import ClusterStatus, Finding
 
 SERVERS = ("sequencer", "storage", "archiver")
 _CLIENTS = ("mirror", "backup", "console")
-ROLES = (*SERVERS, "gateway", "kinesis", "pulsar", *_CLIENTS)
+_GATEWAYS = ("gateway", "kinesis", "pulsar")
+ROLES = (*SERVERS, *_GATEWAYS, *_CLIENTS)
 """In the order of their restarts."""
 
 _STABLE_S = SILENT_MS / 1000 + 1
 """How long the cluster must stay healthy. The status shows a failed unit only after a delay."""
 _POLL_S = 1.5
+
+_ABSENCES = (ProblemCode.SERVICE_DOWN.label, ProblemCode.SERVICE_UNREACHABLE.label)
 
 T = TypeVar("T")
 
@@ -112,6 +116,8 @@ class RollingRestart:
     now: Callable[[], float]
     sleep: Callable[[float], None]
     report: Callable[[str], None]
+    _absent_gateways: set[Finding] = field(default_factory=set, init=False)
+    """The problems of the gateways that were down or unreachable before the first restart."""
 
     def plan(self, skipped: Sequence[str], release: str | None) -> list[Service]:
         """Return the services in the order of their restarts.
@@ -154,7 +160,8 @@ class RollingRestart:
         """Install a release, if one is given, and restart the services of a `plan`.
 
         Failed services are restarted first, and while the cluster is degraded. That removes no
-        redundancy, and lets the same command roll back a release that does not start.
+        redundancy, and lets the same command roll back a release that does not start. Mirrors and
+        backups are not waited for, nor are gateways that were absent although their processes ran.
 
         Raises:
             CommandError: A step has failed, or a wait has timed out. No later step was begun.
@@ -163,6 +170,12 @@ class RollingRestart:
             self.report(f"installing {release}")
             self.platform.install(release)
         failed = [each for each in services if _has_failed(each)]
+        self._absent_gateways.clear()
+        if not any(each.role in _GATEWAYS for each in failed):
+            found = self.wait(lambda: self.query(ClusterStatus, "status")).obstacles
+            self._absent_gateways.update(
+                e for e, _ in found if e.code in _ABSENCES and e.subject.startswith("gateway ")
+            )
         for service in failed:
             self.report(f"starting {service}, which is not running")
             self.platform.restart(service)
@@ -181,6 +194,8 @@ class RollingRestart:
                 status = self._wait_until_healthy(service)
             else:
                 self.report(f"warning: {service} was not running before either: read its log")
+        for _, problem in status.obstacles:
+            self.report(f"warning: the cluster is still degraded: {problem}")
 
     def exposures(self) -> Sequence[str]:
         """Return the problems of missing keys or TLS, once stopped processes no longer count."""
@@ -246,8 +261,10 @@ class RollingRestart:
 
     def _healthy_status(self) -> ClusterStatus:
         status = self.query(ClusterStatus, "status")
-        for problem in status.obstacles:
-            if not any(each in problem for each in self.ignored):
+        for finding, problem in status.obstacles:
+            is_client = finding.subject.partition(" ")[0] in _CLIENTS
+            is_ignored = any(each in problem for each in self.ignored)
+            if not (is_client or is_ignored or finding in self._absent_gateways):
                 raise CommandError(problem, Status.NO)
         return status
 

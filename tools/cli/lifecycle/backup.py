@@ -79,7 +79,7 @@ dictionaries are not backed up. Only --keep needs the right to delete.
 Trims and retention do not wait for a backup. If they have deleted records before they were copied,
 the command adds the new point, names those offsets, and exits with 1. With --follow it goes on, and
 also waits through outages of the cluster and the store. The cluster then expects it to run, until
-corfu service remove.
+corfu service remove. It also does after three runs at equal intervals of 10 minutes or more.
 """
 )
 @click.argument("url")
@@ -110,9 +110,7 @@ def create(url: str, follow: bool, keep_s: int | None, recheck: bool, opts: Comm
     async def work(log: LogClient) -> bool:
         replicas = parse_addresses(opts.cluster)
         async with listening(endpoints, replicas, key, partial(click.echo, err=True), opts.timeout):
-            return await _back_up(
-                log, store, settings, progress, opts, follows_as=name if follow else ""
-            )
+            return await _back_up(log, store, settings, progress, opts, name=name, follow=follow)
 
     with writable_store(url) as store, progress_line() as progress:
         progress("connecting")
@@ -153,19 +151,21 @@ async def _back_up(
     progress: Progress,
     opts: CommonOptions,
     *,
-    follows_as: str,
+    name: str,
+    follow: bool,
 ) -> bool:
     """Add restore points. Return False if one has a gap, or expired ones were not deleted.
 
-    With `follows_as`, it runs as a service of that name.
+    `name` identifies the backup as a service.
     """
     writer = BackupWriter(
         log, store, settings, wall=log.internals.wall_time, progress=progress, warn=_warn
     )
-    if follows_as:
-        await writer.follow(follows_as, partial(_print_point, writer, opts, progress))
+    if follow:
+        await writer.follow(name, partial(_print_point, writer, opts, progress))
     point = await writer.add_point()
     _print_point(writer, opts, progress, point)
+    await writer.report_run(name)
     has_gap = point.missed_from is not None or not all(gap.is_deleted for gap in point.gaps)
     return not has_gap and (settings.keep_s is None or writer.cleanup_error is None)
 

@@ -31,7 +31,7 @@ from corfu.admin.services import read_services, remove_service
 from corfu.client.log_client import LogClient
 from corfu.cluster.addresses import parse_addresses
 from corfu.errors import UsageError
-from corfu.messages import ARCHIVERS_MAX, ServiceState, StatusIs
+from corfu.messages import ARCHIVERS_MAX, ServiceKind, ServiceState, StatusIs
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
 from corfu.text.display import timestamp_text
 from corfu.tools.cli.common.connections import ask_replicas
@@ -349,7 +349,7 @@ async def _start(cluster: LocalCluster, change: ArchiveChange | None) -> StatusI
     await cluster.serving()
     settings = corfu.ClientSettings(waits_for_erasures=False)
     async with corfu.connect(cluster.cluster, timeout=SERVING_S_MAX, settings=settings) as log:
-        await _remove_earlier_gateways(log)
+        await _remove_earlier_services(log)
         if change is not None:
             plan = await plan_change(log, change, SERVING_S_MAX)
             if plan.new_move != plan.old_move:
@@ -360,10 +360,11 @@ async def _start(cluster: LocalCluster, change: ArchiveChange | None) -> StatusI
     return max(statuses, key=lambda each: each.applied, default=None)
 
 
-async def _remove_earlier_gateways(log: LogClient) -> None:
-    """Stop expecting the gateways of an earlier run, because each run has its own options."""
+async def _remove_earlier_services(log: LogClient) -> None:
+    """Stop expecting the gateways and archivers of an earlier run, which had its own options."""
     for each in await read_services(log):
-        if each.report.kind.is_gateway and each.state is not ServiceState.RUNNING:
+        is_own = each.report.kind.is_gateway or each.report.kind is ServiceKind.ARCHIVER
+        if is_own and each.state is not ServiceState.RUNNING:
             # It may have sent its first heartbeat since.
             with suppress(UsageError):
                 await remove_service(log, each.report.kind, each.report.name)

@@ -38,7 +38,7 @@ class FakeCluster:
         self.running, self.units = {}, {}
         self.drained, self.departed_units, self.departed_archivers = set(), set(), set()
         self.commands = []
-        self.services = {}
+        self.services = {tuple(e): "not_started" for e in json.loads(bootstrap).get("services", ())}
         """The state of each expected service, by its kind and name."""
         self.last_ids = {"sequencer": 0, "storage": 0}
         self.version, self.exposures = "0.7.0", []
@@ -75,11 +75,10 @@ class FakeCluster:
         if "status" in words:
             return json.dumps(self._status())
         if words[:2] == ["service", "list"]:
-            rows = self.services.items()
-            return json.dumps(
-                [{"kind": k, "name": name, "state": state} for (k, name), state in rows]
-            )
-        if words[:2] == ["service", "remove"]:
+            return json.dumps(self._services())
+        if words[:2] == ["service", "add"]:
+            self.services.setdefault(tuple(words[2:]), "not_started")
+        elif words[:2] == ["service", "remove"]:
             assert self.services.pop(tuple(words[2:])) != "running"
         elif words[:2] == ["deploy", "reserve"]:
             self.reserve(*words[2:])
@@ -89,6 +88,10 @@ class FakeCluster:
             self.goal = [int(each) if each.isdecimal() else each for each in words]
             self.queries_left = 3
         return ""
+
+    def _services(self):
+        rows = self.services.items()
+        return [{"kind": kind, "name": name, "state": state} for (kind, name), state in rows]
 
     def reserve(self, *names):
         ids = sorted((role, int(id_)) for role, id_ in (each.split("-") for each in names))
@@ -169,6 +172,7 @@ class FakeCluster:
             "cluster_id": self.id,
             "leader": None if self.queries_left == 2 else min(self.replicas),
             "epoch": 1,
+            "services": self._services(),
             "problems": self.exposures,
             "exposures": self.exposures,
             "findings": [{"code": "exposed", "severity": "degraded"} for _ in self.exposures],
@@ -207,7 +211,7 @@ class Site:
         self.how = how
         self.folder, printed = generate(root, text, how, "--json")
         self.containers, self.objects = {}, {}
-        self.unreachable, self.changes = set(), set()
+        self.unreachable, self.changes, self.silent_kinds = set(), set(), set()
         self.interrupts = False
         self.time = 0
         for module in (platform_machines, platform_kubernetes):
@@ -271,7 +275,7 @@ class Site:
             return Output(2, "", str(error))
 
     def _report_services(self):
-        """Send the heartbeats of the gateways, mirrors and backups."""
+        """Send the heartbeats of the services. The rows of running archivers are omitted."""
         commands = [each["command"] for each in self.containers.values()]
         for each in self.objects.values():
             for id_ in range(1, 1 + each.get("spec", {}).get("replicas", 0)):
@@ -279,15 +283,25 @@ class Site:
                 pod = f"{each['metadata']['name']}-{id_}"
                 commands.append([word.replace("$(POD)", pod) for word in words])
         services = self.cluster.services
-        services |= dict.fromkeys(services, "stopped")
+        services |= {key: "stopped" for key in services if services[key] == "running"}
         for words in commands:
             match words:
                 case ["corfu", "gateway", "kinesis", *_]:
-                    services["kinesis", "192.0.2.1:4567"] = "running"
+                    self._report("kinesis", "192.0.2.1:4567")
                 case ["corfu", "gateway", kind, *_]:
-                    services[kind, words[words.index("--advertise") + 1]] = "running"
+                    self._report(kind, words[words.index("--advertise") + 1])
                 case ["corfu", "mirror" | "backup" as kind, _, name, *_]:
-                    services[kind, name] = "running"
+                    self._report(kind, name)
+        for name, address in self.cluster.running.items():
+            if name.startswith("archiver"):
+                services.pop(("archiver", address), None)
+
+    def _report(self, kind, name):
+        services = self.cluster.services
+        if kind not in self.silent_kinds:
+            if (kind, name) not in services:
+                services.pop((kind, f"{kind}-1"), None)
+            services[kind, name] = "running"
 
     def _run_or_raise(self, argv, stdin):
         before = repr((self.cluster.commands, self.cluster.running))

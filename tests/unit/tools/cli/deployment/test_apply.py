@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+from corfu.messages import ServiceKind
 from tests.unit.tools.cli.deployment.cluster_files import (
     SERVER,
     SERVICE_SETTINGS,
@@ -117,6 +118,23 @@ def test_cluster_no_longer_expects_the_services_that_were_taken_away(start, how)
     assert (len(services), services["backup", "s3://bucket/new"]) == (7, "running")
     site.apply(three())
     assert services == others
+
+
+@both_platforms
+def test_listed_services_are_expected_before_they_start(start, how):
+    site = start(three(SERVICE_SETTINGS, c=f"{SERVER}, {SERVICES}"), how)
+    bootstrap = json.loads((site.folder / "servers.json").read_text())["bootstrap"]
+    assert {kind for kind, _ in json.loads(bootstrap)["services"]} == {
+        each.label for each in ServiceKind
+    }
+    assert set(site.cluster.services.values()) == {"running"}
+    site.silent_kinds.add("kafka")
+    text = three(SERVICE_SETTINGS, c=f"{SERVER}, {SERVICES}", d="gateway = true")
+    for _ in range(2):
+        assert "has never started" in str(site.attempt(text, "--wait=1m").exception)
+    site.silent_kinds.clear()
+    site.apply(text)
+    assert set(site.cluster.services.values()) == {"running"}
 
 
 def test_new_machine_gets_the_keys_of_the_others_and_no_local_copy_remains(start):

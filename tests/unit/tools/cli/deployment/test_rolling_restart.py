@@ -102,6 +102,48 @@ def test_problem_prevents_every_restart_unless_it_is_ignored_or_permanent(platfo
     platform.roll(ignored=["behind"])
 
 
+def add_problem(platform, code, subject):
+    finding = {"code": code, "severity": "degraded", "subject": subject}
+    platform.more_status.setdefault("findings", []).append(finding)
+    platform.more_status.setdefault("problems", []).append(f"{subject}: {code}")
+
+
+@pytest.mark.parametrize(
+    ("code", "subject"),
+    [
+        ("service_stalled", "mirror east"),
+        ("mirror_failing", "mirror east"),
+        ("service_down", "backup s3://b"),
+        ("service_down", "gateway gone:9092"),
+        ("service_unreachable", "gateway a:9092"),
+    ],
+)
+def test_problem_of_a_client_that_precedes_the_restart_is_only_reported(platform, code, subject):
+    add_problem(platform, code, subject)
+    platform.roll()
+    assert set(platform.events) > set(platform.names)
+    assert platform.lines[-1] == f"warning: the cluster is still degraded: {subject}: {code}"
+
+
+def test_gateway_that_its_restart_has_broken_stops_the_others(platform):
+    def restart_and_break(service):
+        platform.events.append(service.name)
+        if service.role == "gateway":
+            add_problem(platform, "service_unreachable", "gateway a:9092")
+
+    platform.restart = restart_and_break
+    with pytest.raises(CommandError, match="gateway a:9092"):
+        platform.roll()
+    assert platform.events[-1] == "gateway-1"
+
+
+def test_absent_archiver_prevents_every_restart(platform):
+    add_problem(platform, "service_down", "archiver a:9720")
+    with pytest.raises(CommandError, match="archiver a:9720"):
+        platform.roll()
+    assert platform.events == []
+
+
 @pytest.mark.parametrize("state", [{"votes": False}, {"applied": 8}])
 def test_replica_that_responds_but_is_catching_up_prevents_a_restart(platform, state):
     platform.replica_2 = state
