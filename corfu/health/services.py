@@ -104,14 +104,17 @@ def _address_problems(
     """Yield the addresses of a gateway that this machine cannot reach.
 
     A listener may be meant for another network. So it is only a note if its host is unknown here,
-    or if this machine reaches the gateway otherwise, and the same listener of no other gateway.
+    or if this machine reaches the same listener of no gateway, but reaches this gateway otherwise
+    or the gateways reach each other there.
     """
+    working = {i for e in peers if e.reachability for i in e.reachability.reached_indexes or ()}
     is_reached = any(contacts.get(each) == "" for each in report.addresses)
     for index, address in enumerate(report.addresses):
         if (error := contacts.get(address, "")) == "":
             continue
         same = (each.addresses[index] for each in peers if index < len(each.addresses))
-        is_elsewhere = is_reached and index > 0 and all(contacts.get(e) != "" for e in same)
+        seems_to_work = index in working or (is_reached and index > 0)
+        is_elsewhere = seems_to_work and all(contacts.get(e) != "" for e in same)
         text = (
             f"{_title(report)} takes no connection from this machine at {escape_name(str(address))}"
         )

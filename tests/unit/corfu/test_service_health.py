@@ -7,8 +7,16 @@ import socket
 import pytest
 
 from corfu.client.tasks import TaskTracker
+from corfu.health.problems import Severity
 from corfu.health.services import service_problems
-from corfu.messages import ServiceKind, ServiceReport, ServiceState, ServiceStatus, UnfinishedTask
+from corfu.messages import (
+    Reachability,
+    ServiceKind,
+    ServiceReport,
+    ServiceState,
+    ServiceStatus,
+    UnfinishedTask,
+)
 from corfu.runtime.tcp_probe import probe_tcp
 from corfu.types import Address
 
@@ -61,6 +69,29 @@ def test_listener_for_another_network_is_only_a_note(errors, codes):
     contacts = {a: errors.get(f"{a.host}{a.port}", "") for e in reports for a in e.addresses}
     services = [ServiceStatus(each, ServiceState.RUNNING) for each in reports]
     assert [each.code.label for each in service_problems(services, contacts)] == codes
+
+
+@pytest.mark.parametrize(
+    ("error_at_b", "codes"),
+    [("no reply", ["address_elsewhere"] * 2), ("", ["service_unreachable"])],
+)
+def test_gateways_that_reach_each_other_may_all_be_unreachable_from_here(error_at_b, codes):
+    services = [
+        ServiceStatus(
+            ServiceReport(
+                ServiceKind.KAFKA,
+                host,
+                addresses=(Address(host, 1),),
+                reachability=Reachability(member, reached_indexes=(0,)),
+            ),
+            ServiceState.RUNNING,
+        )
+        for member, host in enumerate("ab", 1)
+    ]
+    contacts = {Address("a", 1): "no reply", Address("b", 1): error_at_b}
+    problems = list(service_problems(services, contacts))
+    assert [each.code.label for each in problems] == codes
+    assert (problems[0].code.severity is Severity.NOTE) == bool(error_at_b)
 
 
 def test_probe_distinguishes_a_listening_port_from_a_bound_one():
