@@ -163,6 +163,11 @@ class ReleasedStreams:
         return stream
 
 
+def counts_as_plain(request: GetTokenIf) -> bool:
+    """Return True if the budget treats a request as a plain one (rule `one-hash-is-plain`)."""
+    return len(request.hashes) // 8 <= 1
+
+
 class ConditionBudget:
     """Limits the hashes that are checked per second, but only while plain tokens are granted."""
 

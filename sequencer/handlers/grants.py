@@ -20,7 +20,7 @@ from corfu.messages import GetToken, GetTokenIf
 from corfu.sequencer.settings import STEADY_S, SequencerSettings
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId, StreamId
 
-from .conditions import ConditionBudget, PlainMarks, ReleasedStreams, WriteMarks
+from .conditions import ConditionBudget, PlainMarks, ReleasedStreams, WriteMarks, counts_as_plain
 from .open_tokens import OpenGrant, OpenTokens
 from .tail_history import TailHistory
 
@@ -334,7 +334,8 @@ class Grants:
 
     def admits(self, request: GetTokenIf, now: float) -> bool:
         """Deduct a well-formed request from the budget; return False if it does not fit."""
-        return self._budget.admits(request, self._granted - self._granted_conditionally, now)
+        plain_tokens = self._granted - self._granted_conditionally
+        return counts_as_plain(request) or self._budget.admits(request, plain_tokens, now)
 
     def snapshot_needed(self, request: GetTokenIf) -> Offset:
         """Return the lowest snapshot at which the request's reads are certainly unchanged."""
@@ -349,7 +350,7 @@ class Grants:
     def mark(self, request: GetTokenIf, offset: Offset) -> None:
         """Record the writes of a request. The caller must grant `offset` to it next."""
         self._marks.mark(request, offset, self._locked)
-        self._granted_conditionally += 1
+        self._granted_conditionally += not counts_as_plain(request)
 
     def skip(self, count: int, now: float) -> None:
         """Skip the next `count` offsets permanently. The window must have room for them."""

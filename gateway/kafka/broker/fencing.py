@@ -6,11 +6,13 @@ prevent that append, because a suspended machine's clock may stop.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from functools import partial
 
 from corfu.errors import ChangedError
 from corfu.formats.conditions import Condition
 from corfu.formats.labels import BATCH_COPY, BatchLabel
+from corfu.gateway.kafka.state.conflicts import Resource, ResourceKind
 from corfu.types import Offset
 
 from .replay import StateReplayer
@@ -31,7 +33,8 @@ class Fencing:
         """Return the condition that no claim follows the present state."""
         state = self._replayer.state
         if self._no_claim is None:
-            self._no_claim = Condition(state.at, {state.streams.notes: None}, {}, self._refuse)
+            refuse = partial(self._refuse, ())
+            self._no_claim = Condition(state.at, {state.streams.notes: None}, {}, refuse)
         return self._no_claim.as_of(state.at)
 
     def of_labels(self, labels: Sequence[BatchLabel]) -> Condition:
@@ -39,14 +42,21 @@ class Fencing:
 
         An archiver writes copies without claiming their slots.
         """
-        copies = (each for each in labels if each.flags & BATCH_COPY)
-        if not (keys := {b"%d %d" % (each.generation, each.partition) for each in copies}):
+        if not (copies := [each for each in labels if each.flags & BATCH_COPY]):
             return self.of_batches()
-        state = self._replayer.state
-        written = {state.streams.pending: keys}
-        return Condition(state.at, {state.streams.notes: None, **written}, written, self._refuse)
+        state, passed = self._replayer.state, self._replayer.deferred.open.values()
+        topics: set[Resource] = {(ResourceKind.STREAM, each.topic) for each in copies}
+        # Replay passes open offsets, one of which may hold the other copy.
+        snapshot = min(
+            (each.offset for each in passed if each.resources & topics), default=state.at
+        )
+        written = {state.streams.pending: {b"%d %d" % (e.generation, e.partition) for e in copies}}
+        refuse = partial(self._refuse, topics)
+        return Condition(snapshot, {state.streams.notes: None, **written}, written, refuse)
 
-    async def _refuse(self, _snapshot: Offset, until: Offset, _deadline: float) -> Offset:
+    async def _refuse(
+        self, resources: Collection[Resource], _snapshot: Offset, _until: Offset, _deadline: float
+    ) -> Offset:
         """Fail the append once the state is new enough to validate its batches again."""
-        await self._replayer.wait_until(until)
+        await self._replayer.catch_up(lambda: resources)
         raise ChangedError("another gateway may have taken over")

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from corfu.errors import (
     AppendError,
     AppendUnknownError,
+    ChangedError,
     NotAppendedError,
     UnavailableError,
     WireError,
@@ -399,6 +400,9 @@ class LogWriter:
                 await sending
             except NameReleasedError as error:
                 await self._delete_released_topic(sent, error)
+            except ChangedError:
+                # `Fencing` has caught up, so the retry needs no pause.
+                return sent.results
             except AppendError as error:
                 if self._full_disk.record_failure(error, self._now()):
                     return sent.results or [Code.KAFKA_STORAGE_ERROR] * len(sent.batches)

@@ -120,6 +120,11 @@ impl ReleasedStreams {
     }
 }
 
+/// Returns true if the budget treats a request as a plain one (rule `one-hash-is-plain`).
+pub fn counts_as_plain(condition: &Condition<&[u8]>) -> bool {
+    condition.count() <= 1
+}
+
 /// Limits the hashes that are checked per second, but only while plain tokens are granted.
 #[derive(Clone, Copy, Debug)]
 pub struct ConditionBudget {

@@ -12,7 +12,7 @@ use crate::link::handler::{FastPathHandler, Message};
 use crate::link::outbox::Outbox;
 use crate::link::token_messages::{Condition, GetToken, Grant};
 use crate::planted::planted;
-use crate::sequencer::conditions::{ConditionBudget, WatchedHashes, WriteMarks};
+use crate::sequencer::conditions::{ConditionBudget, WatchedHashes, WriteMarks, counts_as_plain};
 use crate::sequencer::grant_times::GrantTimes;
 use crate::sequencer::open_tokens::{OpenGrant, OpenTokens};
 use crate::sequencer::plain_marks::{PlainMarks, plain_writes};
@@ -254,7 +254,8 @@ impl Grants {
 
     /// Deducts a condition from the budget. Returns false if it does not fit.
     pub fn admits(&mut self, condition: &Condition<&[u8]>, now: f64) -> bool {
-        self.budget.admits(condition.count(), self.granted - self.granted_conditionally, now)
+        let plain_tokens = self.granted - self.granted_conditionally;
+        counts_as_plain(condition) || self.budget.admits(condition.count(), plain_tokens, now)
     }
 
     /// Returns the lowest snapshot at which a condition's reads are certainly unchanged.
@@ -274,7 +275,7 @@ impl Grants {
     /// Records the writes of a condition. The caller must grant `offset` to its request next.
     pub fn mark(&mut self, condition: &Condition<&[u8]>, offset: u64) {
         self.marks.mark(condition.writes(), offset, &self.watched.locked);
-        self.granted_conditionally += 1;
+        self.granted_conditionally += u64::from(!counts_as_plain(condition));
     }
 
     /// Skips the next `count` offsets, which are never granted. The window must have room for them.

@@ -6,9 +6,10 @@ from collections.abc import Callable
 from types import ModuleType
 
 import pytest
+from msgspec.structs import astuple
 
 from corfu.config import TOKENS_PER_REQUEST_MAX, WINDOW_OFFSETS_MAX
-from corfu.messages import GetToken, Grant, Rejected, Rejection
+from corfu.messages import GetToken, GetTokenIf, Grant, Rejected, Rejection
 from corfu.sequencer.handlers.grants import MedianWriteLatency
 from corfu.sequencer.handlers.tokens import TokenHandler, TokenReply
 from corfu.sequencer.settings import SequencerSettings
@@ -265,3 +266,17 @@ def test_total_outage_rejects_requests_and_names_the_units(handler: MakeHandler)
         assert isinstance(refused, Rejected)
         assert "units that do not answer: 3, 5" in refused.detail
     assert at.next == 10
+
+
+@pytest.mark.rule("one-hash-is-plain")
+def test_conditions_of_one_hash_neither_need_nor_use_the_budget(handler: MakeHandler) -> None:
+    at, sequences = handler(window_end=10_000), iter(range(1, 10_000))
+
+    def is_granted(hashes: int) -> bool:
+        request = GetTokenIf(*astuple(get(next(sequences))), Offset(10), hashes, bytes(8 * hashes))
+        return isinstance(ask(at, request)[0].message, Grant)
+
+    assert all(is_granted(1) for _ in range(2000))
+    # They count as plain tokens, beside which the budget applies to other conditions.
+    assert sum(is_granted(70) for _ in range(600)) == 500
+    assert is_granted(1)
