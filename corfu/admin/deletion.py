@@ -164,7 +164,7 @@ class Deleter:
             change.owner is not PolicyOwner.TOPIC and await self._archive.is_on(fresh=False)
         )
         if is_searched:
-            empty_from = await self._empty_from(plan.state, plan.start, waiter)
+            empty_from = await self.empty_from(plan.state, plan.start, waiter)
         await self._cluster.check_leader_version()
         if self._cluster.has_previous_leader:
             return await self._store_in_steps(plan, empty_from, waiter.request_deadline())
@@ -182,7 +182,7 @@ class Deleter:
             if not isinstance(reply, DeletionHeld):
                 raise UnavailableError(f"the leader answered {type(reply).__name__}", "unknown")
             if not is_searched:
-                empty_from = await self._empty_from(plan.state, plan.start, waiter)
+                empty_from = await self.empty_from(plan.state, plan.start, waiter)
                 is_searched = True
                 continue
             await _wait_for_hold(reply, wait, waiter, plan.state.start)
@@ -206,7 +206,7 @@ class Deleter:
         with unfinished("the deletion may or may not be stored"):
             return await self._archive.change_stream(change, deadline, as_admin=plan.as_admin)
 
-    async def _empty_from(self, state: StreamState, end: Offset, waiter: Waiter) -> Offset:
+    async def empty_from(self, state: StreamState, end: Offset, waiter: Waiter) -> Offset:
         """Search briefly for the offset after a stream's last record below `end`."""
         only, start = Filter(frozenset([state.stream])), end
         search_s = min(_SEARCH_S, waiter.left_s / 4)

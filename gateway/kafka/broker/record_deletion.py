@@ -14,6 +14,7 @@ from corfu.errors import CorfuError, TrimHeldError, UnavailableError, UsageError
 from corfu.gateway.core.tasks import LOG
 from corfu.gateway.kafka.state.commands import DeleteRecords
 from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.model import find_partition
 from corfu.gateway.kafka.state.partitions import Extent, IndexPage
 from corfu.messages import PolicyOwner
 from corfu.types import Offset, StreamId
@@ -57,21 +58,20 @@ class RecordDeletion:
         self._waiter = Waiter(broker.now, broker.now() + timeout_s)
         self._ends: dict[StreamId, Offset] = {}
         """For each topic that all readers must lose records of, the log offset after the last."""
+        self._targets: dict[StreamId, list[_Target]] = {}
+        self._pending: list[StreamId] = []
+        """The topics whose deleted records may get copies after the first check of holds."""
         self._errors: dict[StreamId, Code] = {}
 
     async def run(self, wanted: Sequence[tuple[str, int, int]]) -> list[LedPartition | Code]:
         """Delete by topic, partition and offset. Return each partition, or its error."""
         planned = [self._plan(*each) async for each in self._budget.paced(wanted, _DELETION_US)]
-        by_stream: dict[StreamId, list[_Target]] = {}
         for each in planned:
             if isinstance(each, _Target) and each.start:
-                by_stream.setdefault(each.led.topic.stream, []).append(each)
-        if by_stream and await self._log.archive.has_policies(fresh=False):
-            for stream, targets in by_stream.items():
-                try:
-                    await self._check(stream, targets)
-                except (CorfuError, RefusedError) as error:
-                    self._fail([stream], error)
+                self._targets.setdefault(each.led.topic.stream, []).append(each)
+        self._pending = [*filter(self._has_pending, self._targets)]
+        if self._targets and await self._log.archive.has_policies(fresh=False):
+            await self._check_all([*self._targets])
         written = await self._budget.gather(self._write, planned, _DELETION_US)
         if self._ends:
             try:
@@ -90,6 +90,13 @@ class RecordDeletion:
             return Code.OFFSET_OUT_OF_RANGE
         return _Target(led, led.partition.end if offset == -1 else offset)
 
+    async def _check_all(self, streams: Sequence[StreamId]) -> None:
+        for stream in streams:
+            try:
+                await self._check(stream, self._targets[stream])
+            except (CorfuError, RefusedError) as error:
+                self._fail([stream], error)
+
     async def _check(self, stream: StreamId, targets: Sequence[_Target]) -> None:
         """Add a topic to `_ends` if the response must wait for its other readers."""
         name = targets[0].led.topic.name
@@ -100,8 +107,18 @@ class RecordDeletion:
         if state.owner is PolicyOwner.TOPIC:
             last = [await self._extent_at(led, start - 1) for led, start in targets]
             end = Offset(max(each.at for each in last) + 1)
+            if any(self._may_have_copies(each.led) for each in targets):
+                # Copies follow their originals and are in no index, so any later entry may be one.
+                tail = self._broker.state.at
+                end = max(end, await self._log.deleter.empty_from(state, tail, self._waiter))
             await self._log.deleter.check_partitions(stream, end, self._waiter)
             self._ends[stream] = end
+
+    def _may_have_copies(self, led: LedPartition) -> bool:
+        """Return True if a transactional producer may have written to a partition."""
+        known, partition = self._broker.state.transactions.names, led.partition
+        is_forgotten = bool(known) and partition.forgotten >= min(known)
+        return is_forgotten or any(each in known for each in partition.producers)
 
     async def _activate_archive(self, stream: StreamId) -> None:
         """Let the worker free the space later. Kafka Streams must succeed without an archiver."""
@@ -133,12 +150,34 @@ class RecordDeletion:
             return Code.NOT_LEADER_OR_FOLLOWER
 
     async def _finish(self) -> None:
+        """Wait until no reader gets the records, including those that a commit has yet to copy."""
+        # The first pass waits for no copy, because a full disk accepts none.
+        await self._apply()
+        if streams := [each for each in self._pending if each in self._ends]:
+            await self._broker.wait_for_state(
+                lambda: not any(map(self._has_pending, streams)), self._waiter.left_s
+            )
+            if late := [*filter(self._has_pending, streams)]:
+                self._fail(late, UnavailableError("a transaction with such records has not ended"))
+            self._ends = {}
+            await self._check_all([each for each in streams if each not in late])
+            if self._ends:
+                await self._apply()
+
+    async def _apply(self) -> None:
         await self._broker.checkpoint()
-        state, until = self._broker.state, max(self._ends.values())
-        if state.transactions.transactors:
-            # The copies of transactions follow their originals, and are in no index.
-            until = max(until, state.at)
+        until = max(self._ends.values())
         await self._log.deleter.finish_partitions(self._ends, until, self._waiter)
+
+    def _has_pending(self, stream: StreamId) -> bool:
+        """Return True if a deleted batch is in an open transaction, or waits for its copy."""
+        state = self._broker.state
+        for led, start in self._targets[stream]:
+            if (partition := find_partition(state, *led.key)) is not None:
+                pending = *partition.open.values(), *state.transactions.uncopied.get(led.key, ())
+                if any(offset < start for offset in pending):
+                    return True
+        return False
 
     def _fail(self, streams: Sequence[StreamId], error: CorfuError | RefusedError) -> None:
         """Record an error. The response has no field for its text, which is therefore logged."""

@@ -19,6 +19,7 @@ from corfu.tools.cli.streams import stream as stream_command
 from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC
 from tests.sim.archive.cluster import ArchiveScenario, archive_test, read
 from tests.sim.archived_topics import consume, produce
+from tests.sim.full_disk import fill_disk
 from tests.sim.kafka_transactions import started
 
 pytestmark = pytest.mark.more
@@ -286,3 +287,61 @@ async def test_purge_of_kafka_streams_evicts_no_recent_records(scenario, monkeyp
     await asyncio.sleep(30)
     assert await values(log, topic) == [b"waiting", b"kept"]
     assert (await log.archive.status(scenario.deadline())).trim_mark <= last
+
+
+@pytest.mark.rule("partition-deletion-waits")
+@archive_test(gateways=1)
+async def test_held_copy_of_a_transaction_refuses_the_deletion_of_its_original(scenario):
+    log, producer = await scenario.archive_on(hot_s=3600), await started(scenario)
+    await producer.write(0, b"job")
+    await produce(scenario, (None, b"done", 0), topic=TOPIC)
+    async with log.queue("workers", streams=[TOPIC], start=await log.tail()):
+        pass
+    await producer.end(commits=True)
+    await delete_records(scenario, 1, TOPIC, code=Code.POLICY_VIOLATION)
+    assert await values(log, TOPIC) == [b"done", b"job"]
+    assert (await consume(scenario, topic=TOPIC))[0][1] == b"job"
+
+
+@archive_test(gateways=1)
+async def test_transactions_of_another_partition_do_not_widen_the_check_of_holds(scenario):
+    log, producer = await scenario.archive_on(hot_s=3600), await started(scenario)
+    await produce(scenario, (None, b"deleted", 0), topic=TOPIC)
+    async with log.queue("workers", streams=[TOPIC], start=await log.tail()):
+        pass
+    await producer.write(1, b"job")
+    await producer.end(commits=True)
+    await delete_records(scenario, 1, TOPIC)
+    assert await values(log, TOPIC) == [b"job"]
+
+
+@pytest.mark.rule("partition-deletion-waits")
+@archive_test(gateways=1)
+async def test_deletion_inside_an_open_transaction_waits_for_its_copy_and_removes_it(scenario):
+    log, producer = await scenario.archive_on(hot_s=3600), await started(scenario)
+    await producer.write_rows(0, [(None, data, (), 0) for data in (b"deleted", b"kept")])
+    await delete_records(scenario, 1, TOPIC, code=Code.REQUEST_TIMED_OUT, timeout_ms=10_000)
+    deleting = asyncio.ensure_future(delete_records(scenario, 1, TOPIC))
+    await asyncio.sleep(10)
+    await producer.end(commits=True)
+    await deleting
+    assert await values(log, TOPIC) == [b"kept"]
+
+
+@archive_test(gateways=1, archivers=0, idle_archive=True)
+async def test_request_is_refused_whole_if_no_archiver_can_apply_it(scenario):
+    for topic, code in (("t", Code.POLICY_VIOLATION), ("app-repartition", Code.NONE)):
+        await scenario.create(topic)
+        await produce(scenario, (None, b"a", 0), topic=topic)
+        await delete_records(scenario, 1, topic, code=code)
+    assert await consume(scenario) == {0: (None, b"a")}
+
+
+@archive_test(gateways=1)
+async def test_request_succeeds_on_a_full_disk(scenario):
+    log = await scenario.archive_on(hot_s=3600)
+    await scenario.create("t")
+    await produce(scenario, (None, b"deleted", 0), (None, b"kept", 0))
+    await fill_disk(scenario, log)
+    await delete_records(scenario, 1)
+    assert await values(log) == [b"kept"]

@@ -166,3 +166,23 @@ async def test_leader_ignores_an_archiver_heartbeat_from_any_access_key(scenario
             )
     assert [each.id for each in handler.archivers(scenario.loop.time())] == [real.id]
     assert await log.archive.is_on()
+
+
+@pytest.mark.more
+@pytest.mark.rule("mark-is-checked")
+@archive_test(gateways=1, keys="on")
+async def test_delete_records_is_refused_whole_until_the_gateway_has_the_mark(scenario):
+    log, kind = await scenario.archive_on(hot_s=3600), m.DeleteRecordsRequest
+    await restart_with_writer_key(scenario)
+    await scenario.create("t")
+    await produce(scenario, (None, b"deleted", 1), (None, b"kept", 1))
+
+    async def delete_first():
+        reply = await scenario.ask(kind([kind.Topic("t", [kind.Partition(0, 1)])]))
+        return reply.topics[0].partitions[0].error_code
+
+    assert await delete_first() is Code.POLICY_VIOLATION
+    assert len(await consume(scenario)) == 2
+    await mark(scenario)
+    assert await delete_first() is Code.NONE
+    assert [each.data async for each in log.scan(streams=["t"])] == [b"kept"]
