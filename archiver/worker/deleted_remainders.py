@@ -26,10 +26,45 @@ from corfu.archiver.stores.pacer import Pacer
 from corfu.core.steps import Steps
 from corfu.formats.archived_entry import Row
 from corfu.formats.compression import EntryCodec
+from corfu.formats.generations import stream_of
 from corfu.formats.labels import BATCH_COPY, has_batch_column
 from corfu.gateway.kafka.state.topics import Topic
 from corfu.runtime.loggers import LOG
-from corfu.types import Offset
+from corfu.types import Offset, StreamId
+
+from .inventory import Inventory
+
+
+async def with_remainders(inventory: Inventory, topics: Sequence[Topic]) -> list[Topic]:
+    """Return the topics that may have remainders. One search of the index serves all of them."""
+    if not inventory.has_partition_sizes:
+        return list(topics)
+    starts = {key: start for topic in topics for key, start in _starts_of(topic).items()}
+    found: set[StreamId] = set()
+
+    def visit(contents: Contents, key: PartitionKey) -> bool:
+        stream = stream_of(key[0])
+        if stream in found or not _may_remain(inventory.view, contents, key, starts[key]):
+            return False
+        if contents.first == contents.last:
+            found.add(stream)
+        return True
+
+    await inventory.search_partitions(set(starts), visit)
+    return [topic for topic in topics if topic.stream in found]
+
+
+def _starts_of(topic: Topic) -> dict[PartitionKey, int]:
+    starts = enumerate(each.start for each in topic.partitions)
+    return {(topic.generation, number): start for number, start in starts if start}
+
+
+def _may_remain(view: ArchiveView, contents: Contents, key: PartitionKey, start: int) -> bool:
+    """Return True if a start divides a partition's offsets, or it has copies above its cutoff."""
+    offsets, size = contents.partitions.get(key), (contents.partition_bytes or {}).get(key)
+    if offsets is not None and offsets.offset < start < offsets.end:
+        return True
+    return size is not None and size.copied > 0 and size.last >= view.cutoff_of(key)
 
 
 class DeletedRemainders:
@@ -41,8 +76,7 @@ class DeletedRemainders:
 
     def __init__(self, view: ArchiveView, codec: EntryCodec, topic: Topic) -> None:
         self._view, self._codec, self._stream = view, codec, topic.stream
-        starts = enumerate(each.start for each in topic.partitions)
-        self._starts = {(topic.generation, number): at for number, at in starts if at}
+        self._starts = _starts_of(topic)
         self._split: dict[tuple[PartitionKey, int], int] = {}
         """The end of each batch that a start divides, by its partition and first offset."""
         self.offsets: set[Offset] = set()
@@ -78,15 +112,11 @@ class DeletedRemainders:
             return row
 
     def _may_have(self, contents: Contents) -> bool:
-        if (sizes := contents.partition_bytes) is None:
-            return self._stream in contents.streams
-        for key in self._starts.keys() & (contents.partitions.keys() | sizes.keys()):
-            offsets, size = contents.partitions.get(key), sizes.get(key)
-            if offsets is not None and offsets.offset < self._starts[key] < offsets.end:
-                return True
-            if size is not None and size.copied and size.last >= self._view.cutoff_of(key):
-                return True
-        return False
+        if self._stream not in contents.streams:
+            return False
+        return contents.partition_bytes is None or any(
+            _may_remain(self._view, contents, *each) for each in self._starts.items()
+        )
 
     def _examine(self, row: Row) -> None:
         is_split = False

@@ -185,6 +185,11 @@ class Inventory:
                     found.add(stream)
         return found
 
+    @property
+    def has_partition_sizes(self) -> bool:
+        """Whether the index has the sizes of partitions in all files."""
+        return self._root.contents.partition_bytes is not None
+
     def partitions_of(self, stream: StreamId) -> set[PartitionKey]:
         """Return a stream's partitions in all files whose summaries are known."""
         return self._partitions.keys_of(stream)

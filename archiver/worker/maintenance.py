@@ -35,7 +35,7 @@ from corfu.types import Offset, StreamId
 from .compaction import due_streams
 from .consumers import find_subscriptions, read_finished
 from .deleted_records import DeletedRecords
-from .deleted_remainders import DeletedRemainders
+from .deleted_remainders import DeletedRemainders, with_remainders
 from .deletion_planner import DeletionPlanner
 from .eraser import Eraser
 from .eviction import eviction_target
@@ -331,8 +331,9 @@ class Maintenance:
 
     async def _remove_remainders(self, run: ArchiveRun) -> None:
         """Remove what DeleteRecords has deleted above the cutoffs, as far as holds allow."""
-        topics = await self._topics_with_deleted_records(await self._inventory())
-        for topic in (each for each in topics if run.stream in (None, each.stream)):
+        topics = await self._topics_with_deleted_records(inventory := await self._inventory())
+        topics = [each for each in topics if run.stream in (None, each.stream)]
+        for topic in await with_remainders(inventory, topics):
             view, stream = await self._follower.current(), topic.stream
             found = DeletedRemainders(view, self._codec, topic)
             try:

@@ -129,7 +129,8 @@ async def test_result_reflects_prefetched_entries(scenario, monkeypatch, change)
     prefetches = record_calls(monkeypatch, HeadPoller, "take_prefetched")
     assert broker.state.at == read_until
     assert await produce(line, data) == [expected]
-    assert prefetches
+    # After a claim, the batch gets no token, so it has no result to derive.
+    assert bool(prefetches) == (change != "claim")
 
 
 @pytest.mark.more
