@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from corfu.archiver.files.file_tree import FileTree
 from corfu.archiver.files.manifest import MANIFEST, Manifest, stored_file
-from corfu.archiver.stores.store import BadFileError, OfflineFileError, StoreError
+from corfu.archiver.stores.store import BadFileError, OfflineFileError, StoreError, any_file
 from corfu.messages import CommitManifest, ManifestCommit
 from tests.sim.backup import Source
 from tests.sim.harness import as_test
@@ -25,9 +25,10 @@ class Bucket:
     async def delete(self, name):
         self.objects.pop(name, None)
 
-    async def sizes(self, prefix=""):
+    async def sizes(self, prefix="", *, where=any_file):
         await asyncio.sleep(self.latency_s * (1 + len(self.objects) // 1000))
-        return {name: len(data) for name, data in self.objects.items() if name.startswith(prefix)}
+        sizes = {name: len(data) for name, data in self.objects.items() if name.startswith(prefix)}
+        return {name: size for name, size in sizes.items() if where(name, size)}
 
     async def get(self, name, position, length, *, fresh=False):
         self.reads.append(name)

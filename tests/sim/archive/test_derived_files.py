@@ -211,7 +211,7 @@ async def test_counted_offsets_that_consumers_have_seen_are_restored_exactly(sce
 @pytest.mark.rule("evict-only-intact")
 @bucket_test(archivers=2)
 async def test_nothing_is_evicted_while_the_bucket_cannot_be_listed(scenario):
-    async def fail(_prefix=""):
+    async def fail(*_, **__):
         raise StoreError("the bucket does not exist")
 
     log = await scenario.archive_on(hot_s=90, store=URL)
