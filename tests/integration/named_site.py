@@ -38,7 +38,7 @@ class NamedSite:
         """Run the servers as `corfu deploy init` describes them, or with `options` by name."""
         description = self.folder / "shop.toml"
         description.write_text(
-            f"keys = {json.dumps(self.keys)}\ncopies = 2\n[machines]\n"
+            f"keys = {json.dumps(self.keys)}\ncopies = 2\narchive = false\n[machines]\n"
             "node1 = {replica = true, units = 1}\nnode2 = {units = 1}\n"
         )
         self.app.output("corfu", "deploy", "init", str(description))

@@ -134,12 +134,14 @@ def test_generated_compose_commands_make_a_cluster_with_a_gateway(tmp_path: Path
     machine = tmp_path / "clicks" / f"{NETWORK}1"
     services = format_folders(machine)
     with ExitStack() as running:
-        for name in ("sequencer-1", "storage-1", "gateway-1"):
+        for name in ("sequencer-1", "storage-1", "archiver-1", "gateway-1"):
             if name == "gateway-1":
-                healthy_status(cluster)
+                absent = f"Kafka gateway {NETWORK}1:9092 has never started".encode()
+                eventually(lambda: absent in corfu("status", cluster=cluster).stdout)  # noqa: B023
             running.enter_context(compose_service(machine, services, name))
         check = [sys.executable, *services["gateway-1"]["healthcheck"]["test"][2:]]
         eventually(lambda: subprocess.run(check, capture_output=True).returncode == 0)
+        healthy_status(cluster)
     assert (tmp_path / "disk" / "storage-1" / "identity").exists()
     again = corfu(*command)
     assert (again.returncode, b"already exists" in again.stderr) == (5, True)
