@@ -60,12 +60,15 @@ class FileDisk:
         # Reentrant, because opening a file under the lock may have to evict a cached descriptor.
         self._lock = new_reentrant_lock()
         self._open: dict[str, _OpenFile] = {}
-        self._written: dict[str, os.stat_result] = {}
-        """The inodes of the files that were last opened for writes, other than temporary ones."""
+        self._written: dict[str, _OpenFile] = {}
+        """The files that were last written, other than temporary ones.
+
+        They stay open, because on some file systems only an open file keeps its inode number.
+        """
 
     def close(self) -> None:
         """Close all descriptors; nothing is synced."""
-        self._open = {}
+        self._open, self._written = {}, {}
         os.close(self._folder)
 
     def names(self) -> list[str]:
@@ -118,7 +121,9 @@ class FileDisk:
 
     def write(self, name: str, position: int, data: bytes) -> None:
         """See `Disk`."""
-        file = self._file_to_write(name, os.O_RDWR | os.O_CREAT)
+        file = self._file(name, os.O_RDWR | os.O_CREAT)
+        if name not in self._written and not name.endswith(_TEMPORARY):
+            self._record_written(name, file)
         _write_all(file.descriptor, position, data)
 
     def allocate(self, name: str, length: int, *, written: bool = True) -> None:
@@ -147,7 +152,7 @@ class FileDisk:
 
     def descriptor(self, name: str) -> int:
         """Return a new descriptor for reading and writing the file. The caller must close it."""
-        file = self._file_to_write(name, os.O_RDWR)
+        file = self._file(name, os.O_RDWR)
         return self._open_with_eviction(lambda: os.dup(file.descriptor))
 
     def sync(self, name: str) -> None:
@@ -174,13 +179,13 @@ class FileDisk:
 
     def check_folder(self, name: str) -> None:
         """See `Disk`."""
-        if not _is_at(self._path, os.fstat(self._folder)):
+        if not _is_at(self._path, self._folder):
             raise FolderRemovedError(f"{self._path} was removed or replaced while the server ran")
         gone = [] if (self._path / name).exists() else [name]
-        for written, inode in self._written.copy().items():
+        for each, file in self._written.copy().items():
             # Another thread forgets a file before it renames or removes it.
-            if not _is_at(self._path / written, inode) and self._written.get(written) is inode:
-                gone.append(written)
+            if not _is_at(self._path / each, file.descriptor) and self._written.get(each) is file:
+                gone.append(each)
         if gone:
             raise FolderRemovedError(
                 f"{self._path / gone[0]} was removed or replaced while the server ran"
@@ -208,21 +213,17 @@ class FileDisk:
         del evicted
         return file
 
-    def _file_to_write(self, name: str, flags: int) -> _OpenFile:
-        """Like `_file`. Writes to an unlinked file succeed, so this records it for the check."""
-        file = self._file(name, flags)
-        if name not in self._written and not name.endswith(_TEMPORARY):
-            inode = os.fstat(file.descriptor)
-            with self._lock:
-                self._written[name] = inode
-                if len(self._written) > _WRITTEN_FILES_MAX:
-                    del self._written[next(iter(self._written))]
-        return file
+    def _record_written(self, name: str, file: _OpenFile) -> None:
+        """Add a file to those that `check_folder` covers: writes to an unlinked file succeed."""
+        with self._lock:
+            self._written[name] = file
+            surplus = list(self._written)[:-_WRITTEN_FILES_MAX]
+        self._forget_written(*surplus)
 
     def _forget_written(self, *names: str) -> None:
         with self._lock:
-            for name in names:
-                self._written.pop(name, None)
+            files = [self._written.pop(name, None) for name in names]
+        del files
 
     def _open_descriptor(self, name: str, flags: int) -> int:
         return self._open_with_eviction(lambda: open_private(name, flags, dir_fd=self._folder))
@@ -238,6 +239,8 @@ class FileDisk:
 
     def _evict_oldest(self) -> bool:
         """Evict the least recently used file. Return False if the cache is empty."""
+        # Otherwise its descriptor might stay open. The next write records a file again.
+        self._forget_written(*self._written.copy())
         with self._lock:
             oldest = self._pop_oldest()
         return oldest is not None
@@ -266,10 +269,10 @@ class _OpenFile:
         os.close(self.descriptor)
 
 
-def _is_at(path: Path, inode: os.stat_result) -> bool:
-    """Return True if a path leads to an inode."""
+def _is_at(path: Path, descriptor: int) -> bool:
+    """Return True if a path leads to an open file or folder."""
     try:
-        return os.path.samestat(path.stat(), inode)
+        return os.path.samestat(path.stat(), os.fstat(descriptor))
     except (FileNotFoundError, NotADirectoryError):
         return False
 

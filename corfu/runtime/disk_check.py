@@ -67,7 +67,11 @@ class _JobQueue:
             self._began_at = self._now()
         self._sizes.append(size)
 
-    def on_done(self) -> None:
+    def on_done(self, size: int) -> None:
+        if size != self._sizes[0]:
+            # A read from the page cache has overtaken the job in progress.
+            self._sizes.remove(size)
+            return
         now = self._now()
         if (delay_s := now - self.due_at) > 0 and delay_s > self.longest_delay_s:
             self._longest_delay_s, self._longest_delay_at = delay_s, now
@@ -96,12 +100,13 @@ class CheckedDiskWorker:
         self, operations: Sequence[DiskOperation], done: Callable[[OSError | None], None]
     ) -> None:
         """See `DiskWorker`."""
+        size = sum(map(_written_bytes, operations))
 
         def finished(error: OSError | None) -> None:
-            self._writes.on_done()
+            self._writes.on_done(size)
             done(error)
 
-        self._writes.on_submitted(sum(map(_written_bytes, operations)))
+        self._writes.on_submitted(size)
         self._worker.background(operations, finished)
 
     def fetch(
@@ -116,7 +121,7 @@ class CheckedDiskWorker:
         """See `DiskWorker`."""
 
         def fetched(data: bytes | None) -> None:
-            self._reads.on_done()
+            self._reads.on_done(length)
             done(data)
 
         self._reads.on_submitted(length)

@@ -12,7 +12,7 @@ from corfu.archiver.rebuild import ManifestRebuild
 from corfu.errors import ArchiveFileError, LostError, UnavailableError, UsageError
 from corfu.tools.cli.lifecycle.archive_rebuild import backup_source
 from tests.sim.archive.cluster import archive_test, fill, whole
-from tests.sim.archive_store import bucket_test, data_of
+from tests.sim.archive_store import Bucket, bucket_test, data_of
 from tests.sim.archived_topics import consume, produce
 from tests.sim.backup import ignore
 
@@ -212,3 +212,23 @@ async def test_reads_are_repeated_if_the_archiver_drops_their_results(scenario, 
     archiver = RemoteFiles(log, host.address)
     reads = (archiver.get(name, 0, len(stored)) for _ in range(4))
     assert await asyncio.gather(*reads) == [stored] * 4
+
+
+@pytest.mark.rule("one-store-for-all")
+@bucket_test(archivers=2)
+async def test_rebuild_is_refused_while_the_archivers_see_different_buckets(scenario):
+    log = await scenario.bucket_on()
+    await scenario.archived(log, "s", b"first")
+    lost = (await log.archive.status(scenario.deadline())).manifest
+    await lose_manifest(scenario)
+    (copy := Bucket()).objects = dict(scenario.bucket.objects)
+    scenario.archivers[1].kill()
+    scenario.archivers[1].start()
+    scenario.archivers[1].process._open_store = lambda _: copy
+    await asyncio.sleep(2)
+    with pytest.raises(UnavailableError, match="sees a different bucket"):
+        await rebuilt(scenario)
+    assert (await log.archive.status(scenario.deadline())).manifest == lost
+    await scenario.restart_archivers()
+    await rebuilt(scenario)
+    assert await data_of(log, "s") == [b"first"]

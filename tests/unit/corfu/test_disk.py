@@ -330,3 +330,32 @@ def test_check_accepts_own_changes_and_the_removal_of_files_that_can_be_restored
     (folder / "copy").unlink()
     disk.check_folder("identity")
     assert disk.names() == ["identity", "replaced"]
+
+
+def test_check_covers_the_written_file_and_not_those_that_are_opened_for_scans(served):
+    disk, folder = served
+    for number in range(10):
+        (folder / f"old-{number}").touch()
+        os.close(disk.descriptor(f"old-{number}"))
+    (folder / "old-9").unlink()
+    disk.check_folder("identity")
+    (folder / "journal").unlink()
+    with pytest.raises(FolderRemovedError):
+        disk.check_folder("identity")
+
+
+def test_check_accepts_a_file_system_without_permanent_inode_numbers(served, monkeypatch):
+    """FUSE, SMB and overlays may number a file again whenever the kernel loads its inode."""
+    disk, _ = served
+
+    def renumbered(stat):
+        def call(*arguments, **options):
+            mode, inode, *rest = stat(*arguments, **options)
+            return os.stat_result((mode, inode + 1, *rest))
+
+        return call
+
+    disk.drop_cache("journal")
+    monkeypatch.setattr(os, "stat", renumbered(os.stat))
+    monkeypatch.setattr(os, "fstat", renumbered(os.fstat))
+    disk.check_folder("identity")
