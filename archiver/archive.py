@@ -84,6 +84,7 @@ from corfu.messages.overloads import (
     RunTaskStep,
 )
 from corfu.ports import answers_probe
+from corfu.runtime.event_loop import sleep_aligned
 from corfu.types import Address, Offset, Range
 
 from .rebuild_handler import ManifestRebuildHandler
@@ -401,7 +402,7 @@ class Archive:
             await self.copies.remote.probe_unreachable(self._problems.warn)
             if self.tasks.has_failed_read:
                 await self._probe_units()
-            await asyncio.sleep(self._settings.heartbeat_s)
+            await sleep_aligned(self._settings.heartbeat_s)
 
     async def _probe_units(self) -> None:
         """Report a silent tail unit. The worker reassigns a failed read, which would hide it."""
@@ -491,7 +492,7 @@ class Archive:
         """Renew the open tasks and find the archivers that can run more, until cancelled."""
         while True:
             await self._scheduler.renew()
-            await asyncio.sleep(self._settings.heartbeat_s)
+            await sleep_aligned(self._settings.heartbeat_s)
 
     async def cut(self) -> None:
         """Have the closed log copied into files, until cancelled."""
@@ -501,7 +502,15 @@ class Archive:
         )
 
         async def step() -> float:
-            return 0.0 if await cuts.step() else self._settings.heartbeat_s
+            if await cuts.step():
+                return 0.0
+            view = self._follower.latest
+            if view is None or view.status.archived < view.status.closed_until:
+                return self._settings.heartbeat_s
+            # Each step needs a quorum, which would keep the replicas of an idle cluster busy.
+            self._problems.succeeded("cut")
+            await self._follower.wait_for_change(view.status)
+            return 0.0
 
         try:
             await self._repeat("cut", step)
@@ -587,4 +596,5 @@ class Archive:
                 pause_s = self._settings.heartbeat_s * min(self._record_failure(task, error), 5)
             else:
                 self._problems.succeeded(task)
-            await asyncio.sleep(pause_s)
+            is_poll = 0 < pause_s <= self._settings.heartbeat_s
+            await (sleep_aligned if is_poll else asyncio.sleep)(pause_s)

@@ -60,6 +60,8 @@ class StateFollower:
         self._confirmations = SharedRound(self._confirm)
         self._status_checks = SharedRound(self._confirm_status)
         self._loading = asyncio.Lock()
+        self._replied = asyncio.Event()
+        self._replied_status: ArchiveStatus | None = None
         self.latest: ArchiveView | None = None
         self.load_manifest: Callable[[StoredFile], Awaitable[Manifest]] | None = None
 
@@ -78,6 +80,8 @@ class StateFollower:
         log, info = self._log, await self._describe()
         message = ArchiverHeartbeat(log.endpoint.new_request(), info, confirmed, (self._report(),))
         reply = await log.archive.expect_report(message, request_deadline(log), "heartbeat")
+        self._replied_status = reply.status
+        self._replied.set()
         if (reply.members.placement, reply.members.move) != (self.placement, self.members.move):
             if confirmed and self._has_left_store(reply):
                 # Without a placement, an archiver with a folder would own every file.
@@ -89,6 +93,14 @@ class StateFollower:
                 # This reply may be from a former leader. A failure is retried with the next one.
                 await self._confirmations.join()
         return reply
+
+    async def wait_for_change(self, status: ArchiveStatus) -> None:
+        """Wait until the reply to a later heartbeat has a different status."""
+        while True:
+            self._replied.clear()
+            await self._replied.wait()
+            if self._replied_status != status:
+                return
 
     def _has_left_store(self, reply: ArchiveIs) -> bool:
         is_open = self.load_manifest is not None

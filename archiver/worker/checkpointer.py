@@ -36,6 +36,9 @@ _FIRST_GATEWAY_S = 5.0
 _REPEAT_S = 2.0
 """The pause after an attempt that has changed nothing, as during an open transaction."""
 
+_QUIET_S, _QUIET_POLLS = 30.0, 3
+"""After this long without a request, only one in this many polls is made: each needs a quorum."""
+
 
 class Checkpointer:
     """Serves the requests for a checkpoint that no gateway serves."""
@@ -52,6 +55,7 @@ class Checkpointer:
         """The number of the trim limit's cell, which each served request increments."""
         self._pending_since = math.inf
         self._repeat_at = -math.inf
+        self._requested_at = log.endpoint.now()
 
     async def run(self, ready: asyncio.Event, poll_s: float) -> None:
         """Look for requests from when `ready` is set, until cancelled."""
@@ -62,7 +66,8 @@ class Checkpointer:
             try:
                 if await log.directory.has_gateways(request_deadline(log)):
                     await self._step()
-                    pause_s = poll_s
+                    is_quiet = log.endpoint.now() - self._requested_at > _QUIET_S
+                    pause_s = _QUIET_POLLS * poll_s if is_quiet else poll_s
             except CorfuError as error:
                 self._problems.failed(_TASK, error)
             else:
@@ -75,7 +80,9 @@ class Checkpointer:
         wanted = Offset(cells[REQUEST_CELL].number if REQUEST_CELL in cells else 0)
         if (turn := cells[LIMIT_CELL].number if LIMIT_CELL in cells else 0) != self._turn:
             self._turn, self._pending_since, self._repeat_at = turn, math.inf, -math.inf
-        if not _is_pending(cells, wanted) or await self._has_live_gateway():
+        if is_pending := _is_pending(cells, wanted):
+            self._requested_at = log.endpoint.now()
+        if not is_pending or await self._has_live_gateway():
             self._pending_since = math.inf
             return
         now = log.endpoint.now()
