@@ -120,6 +120,8 @@ _ADDRESS_TRIAL_S = 3.0
 
 _SPACE_RETRY_S = 2.0
 
+_REST_PAUSES_MAX = 3
+
 _HEADROOM_FILES = 32
 """A unit cannot fill this many journal files between two checks of the free space."""
 
@@ -544,7 +546,7 @@ class UnitProcess:
             if effects or self._file_indexing is not None or is_paging:
                 await self.driver.sleep(settings.housekeeping_s)
             elif core.idle and core.free_bytes >= _HEADROOM_FILES * settings.journal_file_bytes:
-                await self.driver.sleep_coalesced(settings.housekeeping_rest_s)
+                await self._rest()
             else:
                 await self.driver.sleep_coalesced(settings.housekeeping_idle_s)
         self._log(
@@ -553,6 +555,20 @@ class UnitProcess:
         )
         self._stop_tasks()
         self._registrar = self._spawn(self._restart(), "restart")
+
+    async def _rest(self) -> None:
+        """Pause the housekeeping of an idle unit, and skip a few passes if nothing changes."""
+        store = self.core.store
+
+        def progress() -> tuple[int, ...]:
+            state = store.unit_state
+            return store.journal.commits_needed, state.trim_mark, state.closed_until
+
+        before = progress()
+        for _ in range(_REST_PAUSES_MAX):
+            await self.driver.sleep_coalesced(self._settings.housekeeping_rest_s)
+            if progress() != before:
+                return
 
     async def _next_index(self, pager: IndexPager) -> IndexWork | None:
         try:

@@ -88,7 +88,7 @@ INSTALL_S = 0.3
 
 _INSTALL_GRACE_S = 1.0
 _WATCHES_PER_PROBE = 2
-_IDLE_POLL_S = 1.0
+_IDLE_POLL_S = 2.0
 """How often an idle leader re-plans, since some layout changes become due with time alone."""
 
 _STEP_GAP_S = 0.15

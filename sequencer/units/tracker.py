@@ -226,6 +226,8 @@ class UnitTracker:
         return min(max(self._host_dead_s, _SLOW_TIMES * slow_s), self._dead_s)
 
     def _late_s(self, now: float) -> float:
+        if len(self._late) < _LATE_MIN:
+            return 0.0
         return _second_longest(
             took_s for id_, (took_s, _) in self._late.items() if self._was_late_recently(id_, now)
         )
