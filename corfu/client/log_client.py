@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from corfu.admin.deletion import TRIM_BUDGET_S, Deleter
 from corfu.admin.waiting import Waiter
+from corfu.api.backend import ScanRules
 from corfu.api.internals import LogInternals
 from corfu.api.policy_arguments import Duration
 from corfu.client.appends.append import Appender
@@ -372,6 +373,7 @@ class LogClient(Log):
         whole: Iterable[StreamId] = (),
         only: Iterable[StreamId] = (),
         lists_open: bool = False,
+        idle_wait_s: float = 0.0,
         timeout: float | None = None,
     ) -> AsyncGenerator[list[Value], None]:
         """Yield the entries of all streams, as `Backend.scan` does. For gateways.
@@ -379,11 +381,15 @@ class LogClient(Log):
         Records may be omitted, except from entries of the streams in `whole`. The entries of a
         large append are yielded as they are stored. Offsets that only the archive has are TRIMMED.
         With `lists_open`, offsets that writers still hold may be yielded as EMPTY; see `Filter`.
-        With `only`, the entries of other streams are omitted.
+        With `only`, the entries of other streams are omitted. For `idle_wait_s`, see `ScanRules`.
         """
         self.internals.enter()
         wanted = Filter(frozenset(only), whole=frozenset(whole), lists_open=lists_open)
-        return self._backend.scan(start, end, self.internals.timeout_seconds(timeout), wanted)
+        timeout_s, rules = (
+            self.internals.timeout_seconds(timeout),
+            ScanRules(idle_wait_s=idle_wait_s),
+        )
+        return self._backend.scan(start, end, timeout_s, wanted, rules)
 
     @property
     def deleter(self) -> Deleter:

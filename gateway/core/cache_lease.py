@@ -6,9 +6,7 @@ from typing import NamedTuple
 
 from corfu.client.log_client import LogClient
 from corfu.messages.gateways import CACHE_LEASE_S
-from corfu.types import Offset
-
-from .tasks import run_periodically
+from corfu.types import Epoch, Offset
 
 RENEWAL_S = CACHE_LEASE_S / 2
 
@@ -39,6 +37,7 @@ class CacheLease:
         self._now = log.endpoint.now
         self._version = CacheVersion()
         self._valid_until = self._now() + CACHE_LEASE_S
+        self._no_archive_epoch: Epoch | None = None
 
     def version(self) -> CacheVersion:
         """Return the version of a read that starts now. It is the same object until it changes."""
@@ -60,17 +59,22 @@ class CacheLease:
 
     async def renew(self) -> None:
         """Ask the leader for the state of the deletions. May raise UnavailableError."""
-        log, sent, deadline = self._log, self._now(), self._log.internals.deadline(None)
-        deletions: tuple[int, ...] = ()
-        if (status := (await log.archive.report_erasures(deadline)).status) is None:
-            trim_mark = (await log.connection.confirmed_tail(deadline)).trim_mark
-        else:
-            trim_mark, erased = status.trim_mark, sum(each.finished for each in status.erasures)
-            deletions = status.log_start, status.revision, status.finished_run, erased
+        sent = self._now()
+        deletions, trim_mark = await self._ask_leader()
         if (new := CacheVersion(self._version.expirations, deletions, trim_mark)) != self._version:
             self._version = new
         self._valid_until = max(self._valid_until, sent + CACHE_LEASE_S)
 
-    async def run(self) -> None:
-        """Renew the lease, until cancelled."""
-        await run_periodically(self._log, RENEWAL_S, self.renew, "renew the cache's lease")
+    async def _ask_leader(self) -> tuple[tuple[int, ...], Offset]:
+        """Return the `deletions` and the `trim_mark` of the current version."""
+        log, deadline = self._log, self._log.internals.deadline(None)
+        tail = None if self._version.deletions else await log.connection.confirmed_tail(deadline)
+        # Turning the archive on starts a new epoch.
+        if tail is None or tail.epoch != self._no_archive_epoch:
+            if (status := (await log.archive.report_erasures(deadline)).status) is not None:
+                erased = sum(each.finished for each in status.erasures)
+                deletions = status.log_start, status.revision, status.finished_run, erased
+                return deletions, status.trim_mark
+            tail = tail or await log.connection.confirmed_tail(deadline)
+            self._no_archive_epoch = tail.epoch
+        return (), tail.trim_mark

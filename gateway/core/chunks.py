@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from bisect import bisect_left, bisect_right, insort
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Hashable, Iterable
@@ -19,8 +20,8 @@ from corfu.formats.value import Value
 from corfu.places import end_of, time_us
 from corfu.types import Offset, Position, State, StreamId
 
-from .cache_lease import CacheLease, CacheVersion
-from .tasks import LOG
+from .cache_lease import RENEWAL_S, CacheLease, CacheVersion
+from .tasks import LOG, run_periodically
 
 CACHE_BYTES = 128 << 20
 CACHE_S = 10.0
@@ -49,11 +50,11 @@ class ChunkBounds(Protocol):
 C = TypeVar("C", bound=ChunkBounds)
 
 
-class ChunkStore(Generic[C]):
+class ChunkStore(ABC, Generic[C]):
     """Keeps the newest chunks, under a key for their stream.
 
     Attributes:
-        lease: Reports which chunks may have deleted records. The owner of the store runs it.
+        lease: Reports which chunks may have deleted records. The owner runs `renew_lease`.
         size_bytes: The approximate memory of the cached chunks.
         lost_entries: How often a read has skipped an offset without an intact copy.
     """
@@ -81,6 +82,19 @@ class ChunkStore(Generic[C]):
             if chunk.size_bytes >= _LARGE_CHUNK_BYTES:
                 await asyncio.sleep(_PAUSE_S)
         return chunk
+
+    @abstractmethod
+    def _has_scans(self) -> bool:
+        """Return True if a scan is open, whose records need the lease too."""
+
+    async def renew_lease(self) -> None:
+        """Renew the lease until cancelled, but only while it is needed: that takes a quorum."""
+
+        async def renew() -> None:
+            if self._by_age or self._has_scans():
+                await self.lease.renew()
+
+        await run_periodically(self._log, RENEWAL_S, renew, "renew the cache's lease")
 
     def find(self, key: Hashable, position: Position) -> C | None:
         """Return a cached chunk that includes a position, or None."""
@@ -114,7 +128,8 @@ class ChunkStore(Generic[C]):
 
         The newest chunk may exceed the size, or its readers would decode it for each delivery.
         """
-        self._drop_stale()
+        if self._by_age:
+            self._drop_stale()
         by_age, oldest = self._by_age, self._now() - CACHE_S
         while by_age and (
             (self.size_bytes > self._bytes_max and len(by_age) > 1) or by_age[0][0] < oldest

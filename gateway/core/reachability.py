@@ -20,13 +20,13 @@ from corfu.types import Address, Offset
 from .membership import GatewayMembership
 from .tasks import LOG
 
-_INTERVAL_S = 2.0
+_INTERVAL_S = 3.0
 """The interval between rounds of probes while all succeed."""
 
 _PROBE_S = 1.0
 """The timeout of a probe, and the interval between rounds after one has failed."""
 
-_ROUNDS_PER_FULL_ROUND = 3
+_ROUNDS_PER_FULL_ROUND = 2
 """The other rounds probe only the units and what has just failed, which saves CPU time."""
 
 _FAILURES_MIN = 4

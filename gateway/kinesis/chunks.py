@@ -89,6 +89,10 @@ class ChunkCache(ChunkStore[Chunk]):
         self._catalog = catalog
         self._loads: dict[tuple[StreamId, Position, bool, CacheVersion], asyncio.Task[Chunk]] = {}
         self._load_semaphore = asyncio.Semaphore(_LOADS_MAX)
+        self._follows = 0
+
+    def _has_scans(self) -> bool:
+        return bool(self._loads or self._follows)
 
     async def chunk_at(
         self, stream: NamedStream, start: Position, tail: Offset, *, waits: bool
@@ -111,16 +115,20 @@ class ChunkCache(ChunkStore[Chunk]):
     ) -> AsyncGenerator[Offset, None]:
         """Cache a stream's entries as they are appended. Yield the end of each new chunk."""
         streams, position = (stream.id, self._catalog.table.id), Position(start, 0)
-        while True:
-            version = self.lease.version()
-            scan = scan_kept(self._log, streams, position.offset, None, handle=handle)
-            chunks = self._chunks(stream, position, scan, lambda: handle.has_own_scan)
-            async with aclosing(chunks):
-                async for chunk in chunks:
-                    position, is_cached = chunk.end, self.add(stream.id, chunk, version)
-                    yield position.offset
-                    if not is_cached:
-                        break
+        self._follows += 1
+        try:
+            while True:
+                version = self.lease.version()
+                scan = scan_kept(self._log, streams, position.offset, None, handle=handle)
+                chunks = self._chunks(stream, position, scan, lambda: handle.has_own_scan)
+                async with aclosing(chunks):
+                    async for chunk in chunks:
+                        position, is_cached = chunk.end, self.add(stream.id, chunk, version)
+                        yield position.offset
+                        if not is_cached:
+                            break
+        finally:
+            self._follows -= 1
 
     async def _load(
         self, stream: NamedStream, start: Position, end: Offset, waits: bool, version: CacheVersion

@@ -80,7 +80,7 @@ class KinesisService:
     async def run(self) -> None:
         """Maintain the cache and the catalog, until cancelled."""
         await run_until_first(
-            self._maintain(), self.registry.run(), self.cache.lease.run(), self.reachability.run()
+            self._maintain(), self.registry.run(), self.cache.renew_lease(), self.reachability.run()
         )
 
     async def _maintain(self) -> None:

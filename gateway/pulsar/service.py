@@ -336,7 +336,7 @@ class PulsarService:
             self._watch_lease(),
             self._maintain_topics(),
             self.batches.run(),
-            self.batches.lease.run(),
+            self.batches.renew_lease(),
         )
 
     async def _catch_up(self) -> None:

@@ -41,6 +41,9 @@ _YIELD_EVERY_ENTRIES = 256
 _RECORDS_PER_ENTRY = 16
 """For that purpose, an entry counts once more for each this many records."""
 
+_IDLE_WAIT_S = 3.0
+"""How long a read waits at a unit while the log is idle. Each empty reply costs a quorum round."""
+
 _POLL_S = 0.02
 """The pause between polls that nobody waits for. A read costs far more than an entry in it."""
 
@@ -287,7 +290,9 @@ class StateReplayer:
         """Apply the entries of one scan. Return True if a follow should be replaced by polls."""
         state, now = self.state, self.log.endpoint.now
         read_at = deque([-math.inf], _BUSY_READS)
-        heads = self.log.heads(state.at, end, whole=[state.streams.notes], lists_open=True)
+        heads = self.log.heads(
+            state.at, end, whole=[state.streams.notes], lists_open=True, idle_wait_s=_IDLE_WAIT_S
+        )
         async with aclosing(heads):
             async for values in heads:
                 if not await self._apply_all(values):

@@ -99,6 +99,9 @@ class BatchCache(ChunkStore[BatchChunk]):
         self._idle: dict[_Range, tuple[float, _Scan, CacheVersion]] = {}
         """The open scans by their remaining ranges, with their last use and their first version."""
 
+    def _has_scans(self) -> bool:
+        return bool(self._loads or self._idle)
+
     async def chunk_at(
         self, source: TopicSource, start: Position, end: Offset | None
     ) -> BatchChunk:

@@ -145,3 +145,19 @@ async def test_only_a_cluster_with_gateways_waits_and_a_trim_needs_no_archive(sc
         await log.trim(end, force=True, timeout=1)
     await trim_log(log, end)
     assert await client.data(name=TOPIC) == [b"kept"]
+
+
+@kinesis_test(archivers=1)
+async def test_idle_services_need_no_quorum_and_an_unused_lease_serves_nothing_old(scenario):
+    log, client = await scenario.archive_on(hot_s=3600), await scenario.kinesis()
+    await client.create(TOPIC)
+    await write(log)
+    assert await client.data(name=TOPIC) == [SECRET, b"kept"]
+    await asyncio.sleep(120)
+    paxos = next(e.process.core for e in scenario.replicas if e.process.core.leads).paxos
+    before = paxos.heartbeat_round
+    await asyncio.sleep(30)
+    # An idle leader alone starts a round every 0.3 s.
+    assert (paxos.heartbeat_round - before) / 30 < 4
+    await erase(log, None)
+    assert await client.data(name=TOPIC) == [b"kept"]
