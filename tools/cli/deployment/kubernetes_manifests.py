@@ -115,7 +115,16 @@ class Manifests:
         }
         # This replaces the budget of release 0.6, because a pod with two cannot be evicted.
         name = self.name if role == "sequencer" else group
+        if role == "storage" and not self._has_hooks:
+            # Any two units may share a chain, and nothing else would keep one of them running.
+            units = {"matchLabels": {_INSTANCE: self.name, _COMPONENT: role}}
+            name, budget = f"{self.name}-{role}", {"maxUnavailable": 1, "selector": units}
         yield self._object("policy/v1", "PodDisruptionBudget", name, {"spec": budget})
+
+    def unused_budgets(self, servers: Sequence[Server]) -> list[str]:
+        """Return the names of the budgets that the units have with other numbers of copies."""
+        groups = {group_of(each) for each in servers if each.role == "storage"}
+        return [f"{self.name}-storage"] if self._has_hooks else sorted(groups)
 
     def workload(self, servers: Sequence[Server]) -> Document:
         """Return the workload that runs some servers. A pod's ordinal is its server's id."""
@@ -165,7 +174,7 @@ class Manifests:
             labels[_IS_SERVER] = "yes"
             volumes["bootstrap"] = {"configMap": {"name": f"{self.name}-bootstrap"}}
             spec["initContainers"] = [self._format_container(role, container)]
-        if role == "storage" and self.plan.copies > self.plan.chain_units_min:
+        if role == "storage" and self._has_hooks:
             address = str(self._local_address(role))
             hooks = {"postStart": [_AFTER_START], "preStop": [_BEFORE_STOP, address]}
             container["lifecycle"] = {at: _exec("sh", "-c", *each) for at, each in hooks.items()}
@@ -173,6 +182,11 @@ class Manifests:
             spec["terminationGracePeriodSeconds"] = _MAINTENANCE_WAIT_S
         spec["volumes"] = [{"name": name} | source for name, source in volumes.items()]
         return {"metadata": {"labels": labels}, "spec": spec}
+
+    @property
+    def _has_hooks(self) -> bool:
+        """Whether an evicted unit waits for maintenance. Its chain must do without it."""
+        return self.plan.copies > self.plan.chain_units_min
 
     @property
     def _labels(self) -> dict[str, str]:

@@ -2,15 +2,13 @@
 
 Those releases kept an operator's edits in the generated files, which are now written again from the
 cluster file and the inventory. The first `corfu deploy apply` therefore compares them, and refuses
-to continue while they have edits. No other code reads generated files.
+to continue while they have edits. No other code takes state from generated files.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
-
-import yaml
 
 from corfu.errors import UsageError
 
@@ -24,30 +22,25 @@ OVERWRITTEN = "corfu deploy apply overwrites this file"
 
 _LISTED_MAX = 30
 
-_NOT_EDITS = re.compile(
-    r"[-+] .*("
+_NOT_EDITS = (
     # Upgrades and changes of the cluster set these.
-    r"\.image =|CORFU_CLUSTER|spec\.replicas ="
-    # A deployment chooses its keys and TLS in the same run.
-    r"|= --(open|plaintext|plaintext-tokens)$|\.scheme =|\.optional = False$|\.tls\."
-    r"|-console\..*\.optional = True$"
+    r". \S+\.(image|CORFU_CLUSTER(\.\w+)?|spec\.replicas) = .*",
+    # Keys and TLS may have been turned on since, or are chosen in the same run.
+    r". \S+ = --(open|plaintext|plaintext-tokens)",
+    r". \S+\.(httpGet\.scheme|optional) = .*",
+    r". \S+\.tls\.(name = tls|mountPath = /run/tls|readOnly = True|secret\.defaultMode = 288)",
+    r". \w+/([\w-]+)\.\S+\.tls\.secret\.secretName = \1-tls",
+    r"\+ \S+ = (--tls-.*|\w+\.pem)",
     # Only a first start restores a backup.
-    r"|format.*\.(envFrom|env_file)"
-    r"|\.terminationGracePeriodSeconds = 30$|\.env_file.* = (\./s3\.env|raw)$)"
-    # The newer files have these in addition.
-    r"|\+ .*(= --tls-|\.pem$|\.lifecycle\.|Probe\.failureThreshold = 3$|Seconds = 900$|Strategy\.)"
+    r". \S+\.format(-\w+-\d+)?\.(envFrom|env_file).*",
+    # The releases differ in these.
+    r". \S+\.(terminationGracePeriodSeconds = 30|env_file\S* = (\./s3\.env|raw))",
+    r"\+ \S+(\.lifecycle\.|Strategy\.)(?s:.*)",
+    r"\+ \S+(Probe\.failureThreshold = 3|\.terminationGracePeriodSeconds = 900)",
 )
+"""The patterns of the differences that no operator has made."""
 
-
-def load_documents(text: str, name: str) -> list[Document]:
-    """Return the objects of a YAML file. Raises UsageError if it has anything else."""
-    try:
-        documents = list(filter(None, yaml.safe_load_all(text)))
-    except yaml.YAMLError as error:
-        raise UsageError(f"{name} is not valid YAML: {error}") from error
-    if not documents or not all(isinstance(each, dict) for each in documents):
-        raise UsageError(f"{name} is missing or damaged: restore it from a copy")
-    return documents
+_MAY_BE_SECRET = re.compile(r"\.(env|environment|data|stringData)\.(?!CORFU_OPTIONS)")
 
 
 def variables_of(text: str) -> Document:
@@ -95,7 +88,8 @@ def refuse_edits(found: Document, generated: Document, remedy: str) -> None:
     """Raise UsageError if the contents of files differ from those that would replace them."""
     old, new = ({*_settings(each, "")} for each in (found, generated))
     lines = [f"- {each}" for each in old - new] + [f"+ {each}" for each in new - old]
-    edits = sorted((e for e in lines if not _NOT_EDITS.match(e)), key=lambda each: each[2:])
+    edits = [e for e in lines if not any(re.fullmatch(pattern, e) for pattern in _NOT_EDITS)]
+    edits = sorted(map(_without_secret, edits), key=lambda each: each[2:])
     if edits:
         more = [f"and {len(edits) - _LISTED_MAX} more"] if len(edits) > _LISTED_MAX else []
         listed = "".join(f"  {each}\n" for each in edits[:_LISTED_MAX] + more)
@@ -106,6 +100,11 @@ def refuse_edits(found: Document, generated: Document, remedy: str) -> None:
         )
 
 
+def _without_secret(line: str) -> str:
+    path = line.partition(" = ")[0]
+    return f"{path} = (hidden)" if _MAY_BE_SECRET.search(f"{path}.") else line
+
+
 def _settings(value: object, path: str) -> Iterator[str]:
     """Yield a line for each value. The order of a list is ignored."""
     if isinstance(value, dict):
@@ -113,7 +112,8 @@ def _settings(value: object, path: str) -> Iterator[str]:
             yield from _settings(each, f"{path}.{key}" if path else key)
     elif isinstance(value, list) and path.endswith((".command", ".CORFU_OPTIONS")):
         text = re.sub(r"^(corfu \w+) (serve|run)\b", r"\1 start", options_text(map(str, value)))
-        yield from (f"{path} = {each}" for each in re.split(r" (?=--)", text))
+        options = re.split(r" (?=--)", text.replace(" --require-keys", ""))
+        yield from (f"{path} = {each}" for each in options)
     elif isinstance(value, list):
         for each in value:
             is_named = isinstance(each, dict) and "name" in each

@@ -22,11 +22,11 @@ from .deploy_machines import (
 )
 from .deploy_plan import ClusterPlan
 from .deploy_restore import RestoreSource
-from .older_files import OVERWRITTEN, compose_servers, load_documents, refuse_edits
+from .older_files import OVERWRITTEN, compose_servers, refuse_edits
 from .platform_machines import REMOTE_FOLDER, Machines
 from .programs import Access
 from .rolling_restart import ROLES, SERVERS, Service
-from .yaml_files import Document, with_image, yaml_text
+from .yaml_files import Document, load_documents, with_image, yaml_text
 
 _FILE, _OVERRIDE_FILE = "compose.yaml", "compose.override.yaml"
 _HEADER = f"""\
@@ -56,6 +56,8 @@ _SETUP = {"user": "0:0", "restart": "no"}
 _HEALTH = {"interval": "20s", "timeout": "10s", "retries": 3, "start_period": "60s"}
 _S3 = {"env_file": [{"path": f"./{S3_ENVIRONMENT_FILE}", "format": "raw"}]}
 """In any other format, Compose would expand a `$` in a secret."""
+_INTERPRETED = re.compile(r"""^(export |\w+=(["']|.*(\$[${]|[ \t]#)))""", re.MULTILINE)
+"""A line that has another meaning in that format than in the default one."""
 
 
 class Compose(Machines):
@@ -156,11 +158,7 @@ class Compose(Machines):
         found, generated = {}, {}
         for host in sorted(_generated_hosts(inventory).intersection(self._hosts)):
             path = self._files(host)[0]
-            if re.search(r"(?m)^\w+=[\"']|\$\$", self._read_secret(host, S3_ENVIRONMENT_FILE)):
-                raise UsageError(
-                    f"the values of {S3_ENVIRONMENT_FILE} on {host} will be used as they are "
-                    "written: remove their quotes, and write $ in place of $$"
-                )
+            self._check_upgrade(host)
             old, *_ = load_documents(self._read(host, path), f"{path} on {host}")
             new, *_ = load_documents(
                 self._files_of(host, inventory, "CLUSTER")[self._file_name(host)], path
@@ -177,6 +175,17 @@ class Compose(Machines):
             found[f"{host}:{path}"] = {key: old[key] for key in old if not key.startswith("x-")}
             generated[f"{host}:{path}"] = new
         refuse_edits(found, generated, _OVERRIDE_FILE)
+
+    def _check_upgrade(self, host: str) -> None:
+        """Raise UsageError if a machine could not use the format `raw` for its credentials."""
+        if _INTERPRETED.search(self._read_secret(host, S3_ENVIRONMENT_FILE)):
+            raise UsageError(
+                f"the values of {S3_ENVIRONMENT_FILE} on {host} will be used as they are written: "
+                "remove export, quotes, ${...} and comments after a value, and write $ for $$"
+            )
+        version = self._run(host, "query Compose", "docker", "compose", "version", "--short")
+        if tuple(map(int, re.findall(r"\d+", version)[:2])) < (2, 30):
+            raise UsageError(f"{host} has Compose {version.strip()}: install 2.30 or later")
 
     def images(self) -> set[str]:
         """See `Deployment`."""
@@ -242,8 +251,11 @@ class Compose(Machines):
         fetch = 'docker image inspect "$0" > /dev/null 2>&1 || docker pull --quiet "$0"'
         for host in self._projects:
             self._run(host, f"get the image {release}", "sh", "-c", fetch, release)
+        texts = {}
         for host in self._projects:
-            text = with_image(self._read(host, self._files(host)[0]), release)
+            path = self._files(host)[0]
+            texts[host] = with_image(self._read(host, path), release, f"{path} on {host}")
+        for host, text in texts.items():
             self._upload(host, self._machine_folder(host), {self._file_name(host): text})
 
     def restart(self, service: Service) -> None:

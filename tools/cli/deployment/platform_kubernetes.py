@@ -48,10 +48,10 @@ from .deploy_kubernetes import (
 from .deploy_plan import ClusterPlan
 from .deploy_restore import RestoreSource
 from .kubernetes_manifests import Manifests, kind_of
-from .older_files import OVERWRITTEN, kubernetes_servers, load_documents, refuse_edits
+from .older_files import OVERWRITTEN, kubernetes_servers, refuse_edits
 from .programs import Access, checked, run_program
 from .rolling_restart import ROLES, SERVERS, Output, Service
-from .yaml_files import Document, with_image, yaml_text
+from .yaml_files import Document, load_documents, with_image, yaml_text
 
 _HEADER = f"""\
 # For Kubernetes 1.32 or newer. {OVERWRITTEN}, so put your changes
@@ -236,6 +236,9 @@ class Kubernetes:
             self._kubectl("apply", f"--kustomize={self._file.parent}")
         else:
             self._kubectl("apply", f"--filename={self._file}")
+        # A pod with two budgets cannot be evicted, and a change of the copies may replace them.
+        unused = Manifests(self.plan, self._name, cluster).unused_budgets(inventory.servers)
+        self._kubectl("delete", *(f"poddisruptionbudget/{e}" for e in unused), "--ignore-not-found")
 
     def stop(self, inventory: Inventory, servers: Sequence[Server]) -> None:
         """See `Deployment`. Kubernetes keeps the volumes of a set that shrinks or is deleted."""
@@ -284,6 +287,10 @@ class Kubernetes:
     def install(self, release: str) -> None:
         """Set the image in the manifests, and in the workloads that this does not restart."""
         self._image = release
+        if (file := self._file).exists():
+            write_atomically(file, with_image(file.read_text(), release, str(file)))
+        else:
+            warn(f"{file} does not exist: name {release} in your copy of it")
         for reference, workload in self._workloads.items():
             change = {"template": {"spec": self._image_patch(workload)}}
             if self._role(workload) in SERVERS:
@@ -291,10 +298,6 @@ class Kubernetes:
                 self._patch(reference, change | _ON_DELETE)
             elif not workload["spec"]["replicas"]:
                 self._patch(reference, change)
-        if self._file.exists():
-            write_private(self._file, with_image(self._file.read_text(), release))
-        else:
-            warn(f"{self._file} does not exist: name {release} in your copy of it")
 
     def restart(self, service: Service) -> None:
         """Delete a pod, or begin the rollout of a workload."""
@@ -365,8 +368,8 @@ def _objects(manifests: Manifests, inventory: Inventory) -> Iterator[Document]:
     yield from manifests.shared(inventory.bootstrap, inventory.console_token)
     ordered = sorted(inventory.servers, key=lambda each: (ROLES.index(each.role), each.id))
     staying = [each for each in ordered if not each.is_leaving]
-    for server in {group_of(each): each for each in staying}.values():
-        yield from manifests.of_group(server)
+    groups = {group_of(each): each for each in staying}.values()
+    yield from _by_name(each for server in groups for each in manifests.of_group(server)).values()
     for workload in dict.fromkeys(each.host for each in staying):
         yield manifests.workload([each for each in ordered if each.host == workload])
 

@@ -213,6 +213,7 @@ class Site:
         self.containers, self.objects = {}, {}
         self.unreachable, self.changes, self.silent_kinds = set(), set(), set()
         self.interrupts = False
+        self.compose_version = "2.30.0"
         self.time = 0
         for module in (platform_machines, platform_kubernetes):
             monkeypatch.setattr(module, "run_program", self._run)
@@ -351,6 +352,8 @@ class Site:
                 state = {"Status": "running", "StartedAt": "1"}
                 configs = ({"Image": self.containers[host, e]["image"]} for e in names)
                 return json.dumps([{"State": state, "Config": each} for each in configs])
+            case ["compose", "version", "--short"]:
+                return f"{self.compose_version}\n"
             case ["compose", *arguments]:
                 names = arguments[arguments.index("up") + 1 :]
                 self.compose_files = arguments[: arguments.index("up")]

@@ -351,3 +351,21 @@ def test_workload_of_a_unit_that_the_folder_lacks_is_found(start, address):
     (site.folder / "servers.json").write_text(inventory)
     site.cluster.units[1001] = address
     assert "storage-1001 (shop-spare-n1001)" in str(site.apply(three(), "--dry-run")["steps"])
+
+
+def test_units_share_one_budget_while_they_cannot_wait_for_maintenance(start):
+    def budgets():
+        found = [name for name in site.objects if name.startswith("poddisruptionbudget/shop-")]
+        return {name.partition("-")[2] for name in found} - {"archiver"}
+
+    site = start(three(d="units = 1"), "kubernetes")
+    assert budgets() == {"chain-0", "spare"}
+    site.apply(three("copies = 2", d="units = 1"))
+    assert budgets() == {"storage"}
+    budget = site.objects["poddisruptionbudget/shop-storage"]["spec"]
+    assert budget["maxUnavailable"] == 1
+    for name in ("chain-0", "spare"):
+        labels = site.objects[f"statefulset/shop-{name}"]["spec"]["template"]["metadata"]["labels"]
+        assert budget["selector"]["matchLabels"].items() <= labels.items()
+    site.apply(three(d="units = 1"))
+    assert budgets() == {"chain-0", "spare"}

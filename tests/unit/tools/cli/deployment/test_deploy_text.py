@@ -5,6 +5,7 @@ import yaml
 
 from corfu.tools.cli.deployment.deploy_plan import parse_plan
 from corfu.tools.cli.deployment.deploy_toml import PlanError
+from corfu.tools.cli.deployment.yaml_files import yaml_text
 from tests.unit.tools.cli.deployment.generated_files import generate
 
 MIRROR = '[mirrors.no]\nfrom = "east:9700"\nstreams = ["1"]\n'
@@ -39,6 +40,11 @@ def types_in(tmp_path, how, name, word):
 @pytest.mark.parametrize(("name", "word"), [("no", "2024"), ("null", "true")])
 def test_names_that_look_like_other_yaml_types_stay_strings(tmp_path, how, name, word):
     assert types_in(tmp_path, how, name, word) == types_in(tmp_path, how, "shop", "plain")
+
+
+@pytest.mark.parametrize("word", ["y", "1e3", "-1e3", ".1e3", "0o7", "-0o7"])
+def test_words_that_only_kubernetes_reads_as_other_types_are_quoted(word):
+    assert yaml_text("", [{"name": word}]) == f'name: "{word}"\n'
 
 
 @pytest.mark.parametrize(

@@ -132,11 +132,51 @@ def test_edit_is_refused_and_listed_until_it_is_undone(older, how, old, new, lis
     site.apply(three())
 
 
-def test_quoted_credentials_are_refused_without_being_printed(older):
+def test_credentials_whose_meaning_would_change_are_refused_without_being_printed(older):
     site = older(three(), "compose")
-    (site.remote("b") / "s3.env").write_text("AWS_SECRET_ACCESS_KEY='ab$cd'\n")
-    error = refusal(site, three())
-    assert ("s3.env on b" in error, "ab$cd" in error) == (True, False)
+    for line in ("A='hush'", "A=hush$$", "A=${hush}", "A=hush # production", "export A=hush"):
+        (site.remote("b") / "s3.env").write_text(f"AWS_REGION=a\n{line}\n")
+        error = refusal(site, three())
+        assert ("s3.env on b" in error, "hush" in error) == (True, False)
+    (site.remote("b") / "s3.env").write_text("# A='a'\nA=a$b#c\n# production\n")
+    site.compose_version = "2.29.7"
+    assert "a has Compose 2.29.7" in refusal(site, three())
+    site.compose_version = "5.0.1"
+    site.apply(three())
+
+
+@pytest.mark.parametrize(
+    ("how", "old", "new"),
+    [
+        ("compose", "  environment: &cluster\n", "  environment: &cluster\n    KEY: hush\n"),
+        ("compose", "name: corfu\n", "name: corfu\nx-key: hush: a\n"),
+        (
+            "kubernetes",
+            "          env:\n",
+            "          env:\n            - {name: A, value: hush}\n",
+        ),
+        ("kubernetes", "stringData:\n", "stringData:\n  other: hush\n"),
+    ],
+)
+def test_refusal_of_an_edit_prints_no_secret(older, how, old, new):
+    site = older(three(), how)
+    file = site.remote("a") if how == "compose" else site.folder
+    file /= f"{how}.yaml"
+    file.write_text(file.read_text().replace(old, new))
+    assert "hush" not in refusal(site, three())
+
+
+def test_cluster_whose_keys_were_turned_on_later_is_imported_unless_its_secrets_differ(older):
+    site = older(three(d="gateway = true"), "kubernetes")
+    site.cluster.has_keys = True
+    for name in ("key", "gateway-key", "console-key", "gateway-tls", "console-tls"):
+        site.objects[f"secret/shop-{name}"] = {"kind": "Secret"}
+    text = three("keys = true\ntls = true", d="gateway = true")
+    generated = (file := site.folder / "kubernetes.yaml").read_text()
+    file.write_text(generated.replace("shop-console-tls", "issued-console-tls"))
+    assert "secretName = issued-console-tls" in refusal(site, text)
+    file.write_text(generated)
+    site.apply(text)
 
 
 def test_options_that_were_added_on_a_systemd_machine_are_listed(tmp_path, monkeypatch):
@@ -152,7 +192,9 @@ def test_options_that_were_added_on_a_systemd_machine_are_listed(tmp_path, monke
     deployment.check_older_files(inventory)
     file = folder / "b/etc/sequencer-2.env"
     file.write_text(f"{file.read_text().strip()} --set unit_dead_s=3\nA=1\n")
-    with pytest.raises(UsageError, match=r"(?s)b:/etc/corfu/sequencer-2.env.A = 1.*unit_dead_s=3"):
+    with pytest.raises(
+        UsageError, match=r"(?s)b:/etc/corfu/\S+-2.env.A = .hidden.*unit_dead_s=3"
+    ):
         deployment.check_older_files(inventory)
 
 

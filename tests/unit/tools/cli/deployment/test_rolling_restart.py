@@ -5,6 +5,7 @@ import json
 import pytest
 from click.testing import CliRunner
 
+from corfu.errors import UsageError
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.deployment.restart import restart
 from corfu.tools.cli.deployment.rolling_restart import Output, RollingRestart, Service
@@ -228,10 +229,25 @@ def test_maintenance_with_an_unknown_result_stops_and_names_the_remedy(platform)
     assert "corfu maintenance end 1" in platform.lines[-1]
 
 
-def test_new_image_leaves_that_of_an_added_container():
-    text = "  image: a:1-proxy\n  image: a:1\n    image: a:1\n"
-    assert with_image(text, "b") == '  image: a:1-proxy\n  image: "b"\n    image: "b"\n'
-    assert with_image(with_image(text, "b"), "c") == with_image(text, "c")
+def test_new_image_changes_nothing_else_in_any_style_of_yaml():
+    text = """# image: a:1
+x-server: &server {image: &own a:1}
+services:
+  storage-1: {<<: *server, command: [corfu-storage, start]}
+  owner:
+    image: a:1  # pinned
+  client: {image: *own}
+  proxies: [{image: p}, {image: p}, {image: p, command: [proxy]}]
+"""
+    changed = text.replace("a:1}", '"b"}').replace("a:1  #", '"b"  #')
+    assert with_image(text, "b", "file") == changed
+    assert with_image(changed, "c", "file") == with_image(text, "c", "file")
+
+
+@pytest.mark.parametrize("text", ["{image: a}", "{x: &a a, image: *a, command: [corfu]}", "a: ["])
+def test_file_whose_image_cannot_be_changed_is_refused(text):
+    with pytest.raises(UsageError, match=r"^file "):
+        with_image(text, "b", "file")
 
 
 @pytest.mark.parametrize(
