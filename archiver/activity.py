@@ -35,7 +35,7 @@ class Work:
 
 @contextmanager
 def waiting() -> Iterator[None]:
-    """Mark a request of the current task that has a time limit, or an age of its own."""
+    """Mark a wait of the current task for new work, or for a request with its own limit or age."""
     if (work := _CURRENT.get()) is None:
         yield
         return

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator
 
 from msgspec.structs import replace
 
-from corfu.archiver.activity import Activity
+from corfu.archiver.activity import Activity, waiting
 from corfu.archiver.copies.copies import Copies
 from corfu.archiver.copies.handover import FileHandover
 from corfu.archiver.copies.key_indexer import KeyIndexer
@@ -509,7 +509,8 @@ class Archive:
                 return self._settings.heartbeat_s
             # Each step needs a quorum, which would keep the replicas of an idle cluster busy.
             self._problems.succeeded("cut")
-            await self._follower.wait_for_change(view.status)
+            with waiting():
+                await self._follower.wait_for_change(view.status)
             return 0.0
 
         try:
