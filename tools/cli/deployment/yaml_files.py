@@ -57,7 +57,8 @@ def with_image(text: str, image: str, name: str) -> str:
     """
     if not (old := set(_own_images(load_documents(text, name)))):
         raise UsageError(f"{name} has no container that runs corfu: change the image yourself")
-    for key, value in reversed(list(pairwise(yaml.parse(text)))):
+    events: list[Any] = list(yaml.parse(text))
+    for key, value in reversed(list(pairwise(events))):
         if getattr(key, "value", None) == "image" and getattr(value, "value", None) in old:
             anchor = f"&{value.anchor} " if value.anchor else ""
             before, after = text[: value.start_mark.index], text[value.end_mark.index :]

@@ -192,9 +192,7 @@ def test_options_that_were_added_on_a_systemd_machine_are_listed(tmp_path, monke
     deployment.check_older_files(inventory)
     file = folder / "b/etc/sequencer-2.env"
     file.write_text(f"{file.read_text().strip()} --set unit_dead_s=3\nA=1\n")
-    with pytest.raises(
-        UsageError, match=r"(?s)b:/etc/corfu/\S+-2.env.A = .hidden.*unit_dead_s=3"
-    ):
+    with pytest.raises(UsageError, match=r"(?s)b:/etc/corfu/\S+-2.env.A = .hidden.*unit_dead_s=3"):
         deployment.check_older_files(inventory)
 
 
