@@ -2,26 +2,36 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from corfu.admin.errors import AdminError
-from corfu.admin.group_client import expected
-from corfu.admin.waiting import DeletionWait, Waiter
+from corfu.admin.group_client import GroupClient, expected
+from corfu.admin.waiting import DeletionWait, Waiter, unfinished
 from corfu.client.directory.client import nearest
 from corfu.client.log_client import LogClient
-from corfu.errors import UnavailableError
+from corfu.errors import UnavailableError, UsageError
 from corfu.messages import (
     GroupDone,
     GroupRefusal,
     GroupRefused,
+    GroupSummary,
     GuardedInfo,
     GuardedKind,
     ReleaseTable,
     name_problem,
 )
-from corfu.refusals import PlanOutdatedError
+from corfu.refusals import PlanOutdatedError, reader_refusal
 from corfu.transactional.tables import check_not_mirrored, drop_table
 
-_LEASES_S = 15.0
-"""The leases of refused members are running out for this long, which counts as progress."""
+_REFUSALS_S = 2.0
+"""The leader refuses the members' next heartbeats within this time, which counts as progress."""
+
+
+class TableDrop(NamedTuple):
+    """A planned drop of a table, and the groups that it stops."""
+
+    table: GuardedInfo
+    readers: tuple[GroupSummary, ...]
 
 
 async def table_names(log: LogClient) -> list[str]:
@@ -42,25 +52,38 @@ async def find_table(log: LogClient, name: str) -> GuardedInfo:
     return log.directory.guarded[name]
 
 
-async def apply_drop(log: LogClient, table: GuardedInfo, waiter: Waiter, *, force: bool) -> None:
-    """Drop a table that `find_table` has returned. `force` first stops the groups that read it."""
+async def plan_drop(log: LogClient, name: str, *, force: bool) -> TableDrop:
+    """Plan a table's drop. Raises UsageError if a mirror writes it, or a group needs `force`."""
+    table = await find_table(log, name)
+    await check_not_mirrored(log.internals, name, "table", log.internals.deadline(None))
+    readers = tuple(each for each in await GroupClient(log).all() if name in each.streams)
+    if readers and not force:
+        raise UsageError(f"{reader_refusal(readers[0].name, 'table')}, or pass --force")
+    return TableDrop(table, readers)
+
+
+async def apply_drop(log: LogClient, plan: TableDrop, waiter: Waiter) -> None:
+    """Carry out a plan. It first stops the groups that read the table, if the plan has any."""
+    table = plan.table
     if await find_table(log, table.name) != table:
         raise PlanOutdatedError(
             f"the table {table.name} was dropped and created again meanwhile, so the new table was "
             "not dropped: run the command again"
         )
-    if force:
-        await check_not_mirrored(log.internals, table.name, "table", waiter.request_deadline())
+    if not plan.readers:
+        await drop_table(log.internals, table, waiter.request_deadline())
+        return
+    await log.archive.cluster.check_leader_version()
+    if log.archive.cluster.has_previous_leader:
+        raise UnavailableError("a forced drop needs a leader of release 0.7: upgrade it")
+    with unfinished("the table's readers may have been stopped or deleted, so repeat the drop"):
         await _release(log, table, waiter)
-    await drop_table(log.internals, table, waiter.request_deadline())
+        await drop_table(log.internals, table, waiter.request_deadline())
 
 
 async def _release(log: LogClient, table: GuardedInfo, waiter: Waiter) -> None:
-    cluster = log.archive.cluster
-    await cluster.check_leader_version()
-    if cluster.has_previous_leader:
-        raise UnavailableError("a forced drop needs a leader of release 0.7: upgrade it")
-    wait, leases_until = DeletionWait(cluster, waiter), log.endpoint.now() + _LEASES_S
+    wait = DeletionWait(log.archive.cluster, waiter)
+    refused_at = log.endpoint.now() + _REFUSALS_S
     while True:
         message = ReleaseTable(log.endpoint.new_request(), table.id)
         reply = await log.directory.ask(message, waiter.request_deadline(), "stop the readers")
@@ -68,6 +91,6 @@ async def _release(log: LogClient, table: GuardedInfo, waiter: Waiter) -> None:
             expected(reply, GroupDone)
             waiter.on_progress()
             return
-        if log.endpoint.now() < leases_until:
+        if log.endpoint.now() < refused_at:
             waiter.on_progress()
         await wait.pause("waiting for the table's readers to stop", reply.detail)

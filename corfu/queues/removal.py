@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from corfu.admin.waiting import unfinished
 from corfu.api.internals import LogInternals
 from corfu.messages import QUEUE_PREFIX
 from corfu.queues.context import queue_group
@@ -16,4 +17,5 @@ async def drop_queue(log: LogInternals, name: str, deadline: float) -> None:
     if (table := backend.guarded.get(QUEUE_PREFIX + name)) is not None:
         await backend.drop_table(table, None, deadline)
         await backend.remove_group(queue_group(name), deadline)
-        await drop_table(log, table, deadline)
+        with unfinished("the queue is removed, but not the state of its jobs, so repeat the drop"):
+            await drop_table(log, table, deadline)

@@ -77,7 +77,7 @@ class RemoveTable(DirectoryCommand, frozen=True):
         if not is_droppable(table):
             return f"{self.name!r} cannot be dropped: it is not the table of a program or a queue"
         if group := streams_of_groups(directory).get(self.id):
-            return f"{reader_refusal(group, 'table')}, or use corfu table drop --force"
+            return reader_refusal(group, "table")
         return None
 
     def apply(self, directory: Directory) -> str | None:

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import corfu
-from corfu.admin.table_client import apply_drop, find_table
+from corfu.admin.table_client import apply_drop, plan_drop
 from corfu.admin.waiting import Waiter
 from corfu.errors import UnavailableError
 from corfu.refusals import PlanOutdatedError
@@ -13,9 +13,9 @@ from corfu.transactional.tables import drop_table
 from tests.sim.archive.cluster import archive_test
 
 
-async def drop(log, *, force, renews=True):
-    waiter = Waiter(log.endpoint.now, log.endpoint.now() + 3, renews=renews)
-    await apply_drop(log, await find_table(log, "users"), waiter, force=force)
+async def drop(log, *, force, timeout_s=10):
+    waiter = Waiter(log.endpoint.now, log.endpoint.now() + timeout_s, renews=True)
+    await apply_drop(log, await plan_drop(log, "users", force=force), waiter)
 
 
 async def consume(member, seen):
@@ -77,8 +77,9 @@ async def test_member_that_is_restarted_at_once_cannot_prevent_a_forced_drop(sce
 @archive_test()
 async def test_abandoned_drop_names_the_group_and_opens_the_table_again(scenario):
     log, task = await reader(scenario, "group", ["users"])
-    with pytest.raises(UnavailableError, match="group g has members"):
-        await drop(log, force=True, renews=False)
+    with pytest.raises(UnavailableError, match="group g has members") as error:
+        await drop(log, force=True, timeout_s=2)
+    assert error.value.outcome == "unknown"
     with pytest.raises(corfu.UsageError):
         await task
     await asyncio.sleep(20)
@@ -92,11 +93,31 @@ async def test_abandoned_drop_names_the_group_and_opens_the_table_again(scenario
 async def test_drop_never_reaches_a_later_table_of_the_name(scenario):
     log, other = await scenario.log(), await scenario.log()
     await log.table("users").put("ada", "old")
-    planned = await find_table(log, "users")
+    planned = await plan_drop(log, "users", force=True)
     await other.table("users").drop()
     await other.table("users").put("bob", "new")
     # The table is created again after the plan's last check.
-    await drop_table(log.internals, planned, scenario.deadline())
+    await drop_table(log.internals, planned.table, scenario.deadline())
     with pytest.raises(PlanOutdatedError):
-        await apply_drop(log, planned, Waiter(log.endpoint.now, scenario.deadline()), force=True)
+        await apply_drop(log, planned, Waiter(log.endpoint.now, scenario.deadline()))
     assert await other.table("users").items() == [(b"bob", b"new")]
+
+
+@archive_test()
+async def test_queue_that_is_dropped_only_in_part_has_an_unknown_outcome(scenario, monkeypatch):
+    log, task = await reader(scenario, "queue", ["clicks"])
+    task.cancel()
+    await asyncio.sleep(15)
+
+    async def time_out(*_):
+        raise UnavailableError("no unit answers")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("corfu.queues.removal.drop_table", time_out)
+        with pytest.raises(UnavailableError, match="repeat") as error:
+            await log.drop_queue("g")
+    assert error.value.outcome == "unknown"
+    await log.drop_queue("g")
+    seen = []
+    await consume(log.queue("g", streams=["clicks"], idle_timeout=3), seen)
+    assert seen == [b"first"]

@@ -251,7 +251,7 @@ async def _native_group(groups: GroupClient, name: str) -> GroupIs:
         text = f"{name!r} is a Kafka group: change it with Kafka's kafka-consumer-groups.sh"
         raise CommandError(text, Status.NO)
     if queue := await queue_of_group(groups.log, name):
-        text = f"{name!r} is the group of queue {queue}: change it with corfu queue reset or rm"
+        text = f"{name!r} is the group of queue {queue}: change it with corfu queue reset or drop"
         raise CommandError(text, Status.NO)
     return info
 

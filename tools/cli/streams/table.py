@@ -12,10 +12,11 @@ from contextlib import aclosing
 import click
 
 from corfu.admin.group_client import GroupClient
-from corfu.admin.table_client import apply_drop, find_table, table_names
+from corfu.admin.table_client import apply_drop, find_table, plan_drop, table_names
 from corfu.client.log_client import LogClient
 from corfu.errors import TableDroppedError
 from corfu.formats.large import LARGE_BYTES_MAX
+from corfu.messages import QUEUE_GROUP_SUFFIX, GroupSummary
 from corfu.text.escaping import escape_bytes, escape_key, escape_value
 from corfu.text.position_json import position_fields
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, common_options
@@ -168,16 +169,23 @@ def drop(name: str, force: bool, opts: CommonOptions) -> None:
 
     A program that still writes to the table creates a new, empty one. With --force, the members of
     the groups that read it end with an error. A group keeps its progress in its other streams, or
-    is deleted if it has none.
+    is deleted if it has none. That waits up to 10 s for their leases to end.
     """
-    planned = opts.run(lambda log: find_table(log, name))
+    planned = opts.run(lambda log: plan_drop(log, name, force=force))
 
     async def apply(groups: GroupClient) -> None:
         with command_waiter(groups.log) as waiter:
-            await apply_drop(groups.log, planned, waiter, force=force)
+            await apply_drop(groups.log, planned, waiter)
 
-    what = f"table {name}, with all its rows"
-    execute_change(opts, apply, ("drop", "dropped"), what, {"name": name})
+    what = f"table {name}, with all its rows{''.join(map(_reader_text, planned.readers))}"
+    readers = {"readers": [each.name for each in planned.readers]} if force else {}
+    execute_change(opts, apply, ("drop", "dropped"), what, {"name": name, **readers})
+
+
+def _reader_text(group: GroupSummary) -> str:
+    name = group.name.removesuffix(QUEUE_GROUP_SUFFIX)
+    fate = "is deleted" if len(group.streams) == 1 else "keeps its other streams"
+    return f"; the {'group' if name == group.name else 'queue'} {name} is stopped and {fate}"
 
 
 async def _existing(log: LogClient, name: str, *, skip_lost: bool = False) -> Table:
