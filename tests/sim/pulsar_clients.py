@@ -110,9 +110,9 @@ class Consumer:
 class Gateway:
     """One Pulsar gateway, and clients of it."""
 
-    def __init__(self, scenario):
+    def __init__(self, scenario, name="pulsar"):
         self.scenario = scenario
-        self.host = PulsarHost(scenario, "pulsar", PulsarTopicSettings())
+        self.host = PulsarHost(scenario, name, PulsarTopicSettings())
         self._producers = {}
 
     async def restart(self):

@@ -21,7 +21,6 @@ from corfu.gateway.pulsar.service import PulsarTopicSettings
 from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from corfu.tools.lab.sim.features import draw_with_features
 from corfu.tools.lab.sim.gateway.pulsar_clients import Sent, batch_body
-from corfu.tools.lab.sim.gateway.pulsar_hosts import PulsarHost
 from corfu.tools.lab.sim.seed import simulate
 from tests.pulsar_bodies import body_of
 from tests.sim.backup import Restored, Source
@@ -83,8 +82,7 @@ async def listed(gateway, namespace="public/default"):
 
 
 async def second_gateway(gateway):
-    other = Gateway(gateway.scenario)
-    other.host = PulsarHost(gateway.scenario, "other", PulsarTopicSettings())
+    other = Gateway(gateway.scenario, "other")
     await other.restart()
     return other
 
