@@ -22,13 +22,13 @@ from tests.integration.running import background, command, environment, eventual
 pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(1500), needs_kubernetes]
 
 STEP_S_MAX = 300
-SETTINGS = "keys = false\nipv6 = true\njournal_mb = 4\n"
-SMALL = f"""archive = false
-image = "{OLD_IMAGE}"
+REPLICA = "clicks-sequencer-1"
+SETTINGS = "ipv6 = true\njournal_mb = 4\n"
+SMALL = """archive = false
 [machines]
-a = {{replica = true, units = 2}}
-b = {{replica = true, units = 1}}
-c = {{replica = true, units = 1}}
+a = {replica = true, units = 2}
+b = {replica = true, units = 1}
+c = {replica = true, units = 1}
 """
 
 
@@ -45,8 +45,21 @@ def started(folder, text, env=None):
         kubernetes(folder / "k8s", control, dict(zip(names, nodes, strict=True))) as cluster,
     ):
         cluster.kubectl("apply", "-f", folder / "clicks/kubernetes.yaml")
+        if placed["key"]:
+            add_keys(cluster, folder)
         wait_until_settled(cluster, len(names) + 1)
         yield cluster
+
+
+def add_keys(cluster, folder):
+    def add(secret, file):
+        cluster.kubectl("create", "secret", "generic", secret, f"--from-file=corfu.key={file}")
+
+    add("clicks-key", folder / "clicks/cluster.key")
+    eventually(lambda: any(map(is_ready, cluster.objects("pods").values())), seconds=STEP_S_MAX)
+    words = "key", "create", "reader", "console", "--file", folder / "console.key"
+    program_output(None, *cluster.in_pod(REPLICA, "corfu", *words))
+    add("clicks-console-key", folder / "console.key")
 
 
 def wait_until_settled(cluster, count):
@@ -85,7 +98,7 @@ def test_kustomization_of_the_manual_adds_an_option_to_the_replicas(tmp_path):
 
 
 def test_each_drain_of_the_manuals_cluster_finishes_and_a_second_one_waits(tmp_path):
-    with started(tmp_path, blocks("operate/deploy.md", "toml")[0]) as cluster:
+    with started(tmp_path, "keys = false\n" + blocks("operate/deploy.md", "toml")[0]) as cluster:
         nodes = nodes_of(cluster)
         first, second, _ = (nodes[f"clicks-sequencer-{id_}"] for id_ in (1, 2, 3))
         servers = [name for name in nodes if name.split("-")[1] in ("sequencer", "chain")]
@@ -99,9 +112,10 @@ def test_each_drain_of_the_manuals_cluster_finishes_and_a_second_one_waits(tmp_p
             assert drain(cluster, second, STEP_S_MAX)
 
 
-def test_older_cluster_is_upgraded_and_keeps_its_copies_after_a_spare_has_joined(tmp_path):
-    replica = "clicks-sequencer-1"
-    with started(tmp_path, SMALL, old_environment()) as cluster:
+@pytest.mark.long
+def test_older_cluster_is_upgraded_with_its_kustomization(tmp_path):
+    text = f'keys = false\nimage = "{OLD_IMAGE}"\n{SMALL}'
+    with started(tmp_path, text, old_environment()) as cluster:
         (tmp_path / "clicks/kustomization.yaml").write_text(
             "resources: [kubernetes.yaml]\ncommonAnnotations: {owner: ada}\n"
         )
@@ -115,20 +129,24 @@ def test_older_cluster_is_upgraded_and_keeps_its_copies_after_a_spare_has_joined
         wait_until_settled(cluster, 8)
         pods = cluster.objects("pods").values()
         assert [each["metadata"]["annotations"]["owner"] for each in pods] == ["ada"] * 8
+        assert drain(cluster, nodes_of(cluster)[REPLICA], STEP_S_MAX)
 
+
+def test_chain_keeps_its_copies_after_a_spare_has_joined_it(tmp_path):
+    with started(tmp_path, f"tls = false\n{SMALL}") as cluster:
         # The spare takes the place of the unit on its node, which then serves as no spare.
         nodes = nodes_of(cluster)
         units = {int(name[-1]): name for name in nodes if "chain" in name}
         (replaced,) = (id_ for id_, name in units.items() if nodes[name] == nodes["clicks-spare-4"])
-        corfu(cluster, replica, "unit", "replace", str(replaced), "4")
+        corfu(cluster, REPLICA, "unit", "replace", str(replaced), "4")
         other = units[min(units.keys() - {replaced})]
-        eventually(lambda: corfu(cluster, replica, "status").get("healthy"), seconds=STEP_S_MAX)
+        eventually(lambda: corfu(cluster, REPLICA, "status").get("healthy"), seconds=STEP_S_MAX)
         wait_until_settled(cluster, 8)
 
         # The budgets allow both evictions, although the units now share a chain.
         both = "clicks-spare-4", other
         with contextlib.ExitStack() as stack:
-            stack.enter_context(appending(cluster.in_pod(replica, "python", ROLLOUT_CLIENT)))
+            stack.enter_context(appending(cluster.in_pod(REPLICA, "python", ROLLOUT_CLIENT)))
             cluster.kubectl("cordon", *{*nodes.values()})
             for name in both:
                 own = f"--pod-selector=statefulset.kubernetes.io/pod-name={name}"
@@ -146,4 +164,4 @@ def test_older_cluster_is_upgraded_and_keeps_its_copies_after_a_spare_has_joined
             cluster.kubectl("uncordon", *{*nodes.values()})
             eventually(lambda: waiting in cluster.deleted, seconds=STEP_S_MAX)
             wait_until_settled(cluster, 8)
-        assert corfu(cluster, replica, "maintenance", "ls")["units"] == []
+        assert corfu(cluster, REPLICA, "maintenance", "ls")["units"] == []
