@@ -12,20 +12,17 @@ from corfu.keys import KeyName, Role, role_of
 from corfu.messages import (
     GATEWAY_GROUPS,
     MIRROR_GROUP_SUFFIX,
+    QUEUE_GROUP_SUFFIX,
     ChangeGroupInputs,
     GroupHeartbeat,
+    GroupId,
     GroupRefusal,
     OpenGroup,
 )
 from corfu.refusals import with_code
 from corfu.sequencer.state.credentials import label_of, valid_roles
-from corfu.sequencer.state.groups import (
-    GroupProblem,
-    SetGroupKey,
-    find_group,
-    group_key_of,
-    is_queue_group,
-)
+from corfu.sequencer.state.directory import Directory
+from corfu.sequencer.state.groups import GroupProblem, SetGroupKey, find_group, group_key_of
 from corfu.sequencer.state.guarded_rows import done_table_of
 from corfu.sequencer.state.tenants import rights_revision, rules_for
 from corfu.types import RequestId
@@ -57,10 +54,13 @@ class GroupKeys:
         if (label := label_of(directory, key)) is None:
             return None
         role, (group, _) = role_of(key), find_group(directory, message.name) or (None, ())
-        if role is Role.READER and (
-            is_queue_group(directory, message.name)
-            or (group is not None and done_table_of(directory, group) is not None)
-        ):
+        if role is Role.READER and message.name.endswith(QUEUE_GROUP_SUFFIX):
+            # The queue need not exist yet: its first worker would start at the group's cursors.
+            return _denial(
+                f"group {message.name!r} has the name of a queue's group, which takes a writer's "
+                "key: use another group"
+            )
+        if role is Role.READER and group is not None and done_table_of(directory, group):
             return _denial(
                 f"group {message.name!r} writes its progress, which takes a writer's key"
             )
@@ -94,6 +94,17 @@ class GroupKeys:
             is_valid = valid_roles(directory, label)
             self._rules[label] = rules_for(directory, label) if is_valid else None
         return self._rules[label]
+
+
+def done_table_problem(directory: Directory, group: GroupId) -> str | None:
+    """Return why a group cannot begin to process exactly once: a reader has set its cursors."""
+    label = group_key_of(directory, group)
+    if label is None or valid_roles(directory, label) != {Role.READER}:
+        return None
+    return (
+        f"the group belongs to the reader key {label}, and `process` would skip what that key has "
+        "read: use another group, or have an admin drop this group or revoke that key"
+    )
 
 
 def _is_foreign_to_mirror(message: GroupChange) -> bool:

@@ -32,6 +32,7 @@ from corfu.sequencer.state.policies import ChangeStarts, state_of
 from corfu.types import Address, Offset, StreamId
 
 from .context import Handler, HandlerContext
+from .group_keys import done_table_problem
 from .requests import (
     BusyError,
     LeaderRequests,
@@ -79,7 +80,10 @@ class GuardedHandler:
             # The new revision prevents a pending removal (rule `guarded-id-expires`).
             restore = ChangeStarts(StreamUpdates(written=((found.id, state.start),)))
             return await self._change(restore, message)
-        if (group := group_of_done_table(name)) and self._is_remapping(group, now):
+        group = group_of_done_table(name)
+        if group and (problem := done_table_problem(self._core.directory, group)):
+            raise RejectedError(problem)
+        if group and self._is_remapping(group, now):
             # The table fixes the group's mapping, so a pending change comes first.
             raise BusyError("the slots are changing")
         command = AddGuarded(name, message.kind, self._core.new_stream_start())

@@ -178,6 +178,40 @@ async def test_reader_cannot_set_the_cursors_of_a_queue(world):
 
 
 @keyed_test(replicas=1)
+async def test_reader_cannot_set_the_cursors_of_a_future_queue(world):
+    _, shop, _, guest = await logs_of(world)
+    with pytest.raises(AccessError, match="name of a queue's group"):
+        await consume(guest, "mail.queue")
+    async with shop.queue("mail", streams=("orders",)) as queue:
+        job = await anext(aiter(queue))
+        job.ack()
+    assert job.data == b"0"
+
+
+@keyed_test(replicas=1)
+async def test_process_does_not_begin_at_the_cursors_of_a_reader(world):
+    admin, shop, _, guest = await logs_of(world)
+    seen = []
+
+    async def process():
+        async def handle(_tx, record):
+            seen.append(int(record.data))
+            member.stop()
+
+        async with shop.group("billing", streams=("orders",)) as member:
+            await member.process(handle)
+
+    await consume(guest, "billing")
+    with pytest.raises(UsageError, match="belongs to the reader key guest"):
+        await process()
+    assert not seen
+    assert await consume(guest, "billing") > 0
+    await admin.drop_group("billing")
+    await process()
+    assert seen[0] == 0
+
+
+@keyed_test(replicas=1)
 async def test_reader_cannot_release_the_group_of_a_mirror(world):
     _, _, mirror, guest = await logs_of(world)
     name = "east.1.mirror"
