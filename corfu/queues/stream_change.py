@@ -96,11 +96,14 @@ class _StepEndedError(Exception):
 
 
 class QueueStreams:
-    """The `QueueInputs` of one worker."""
+    """The `QueueInputs` of one worker, which reads `streams`."""
 
-    def __init__(self, log: LogInternals, name: str, on_lost: OnLost) -> None:
+    def __init__(
+        self, log: LogInternals, name: str, streams: Sequence[str], on_lost: OnLost
+    ) -> None:
         self._log = log
         self._name = name
+        self._streams = streams
         self._on_lost: OnLost = on_lost
         self._table = QueueTable(log, name, on_lost)
         self._row = StreamsRow(0, Step.DONE, ())
@@ -152,9 +155,10 @@ class QueueStreams:
             keys = list(_suspended(await self._table.view(), list(added)))
             await self._commit(keys, _resume, _SUSPENDED_PER_CHANGE)
             await self._commit([Step.DONE], self._set_step)
-        if removed:
+        # A worker that has completed an earlier removal adds its own streams again next.
+        if unread := set(removed).difference(self._streams):
             for each in await removed_streams(self._log, self._name, self._log.now() + _COUNT_S):
-                if each.name in removed:
+                if each.name in unread:
                     warn_always("queue %s: %s", self._name, each.text)
 
     def _end_scan(self, change: QueueChange, removed: Sequence[str]) -> None:

@@ -201,7 +201,7 @@ class WorkQueue:
         if options.dead is not None:
             await Stream(log, options.dead).create()
         group = queue_group(options.name)
-        streams = QueueStreams(log, options.name, options.on_lost)
+        streams = QueueStreams(log, options.name, options.streams, options.on_lost)
         self._joiner = GroupJoiner(log, self._connection, group, options.streams, start, streams)
         await self._joiner.open()
         if self._joiner.inputs.version:

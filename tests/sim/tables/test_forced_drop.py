@@ -8,6 +8,7 @@ import corfu
 from corfu.admin.table_client import apply_drop, plan_drop
 from corfu.admin.waiting import Waiter
 from corfu.errors import UnavailableError
+from corfu.queues import stream_change
 from corfu.refusals import PlanOutdatedError
 from corfu.transactional.tables import drop_table
 from tests.sim.archive.cluster import archive_test
@@ -52,6 +53,21 @@ async def test_forced_drop_stops_a_reader_which_keeps_its_other_progress(scenari
     seen = []
     await consume(getattr(log, kind)("g", streams=["clicks"], idle_timeout=3), seen)
     assert seen == [b"second"]
+
+
+@archive_test()
+async def test_worker_that_adds_the_new_table_gets_its_jobs_without_a_warning(
+    scenario, monkeypatch
+):
+    warnings, seen, streams = [], [], ["clicks", "users"]
+    monkeypatch.setattr(stream_change, "warn_always", lambda text, *v: warnings.append(text % v))
+    log, task = await reader(scenario, "queue", streams)
+    await drop(log, force=True)
+    with pytest.raises(corfu.UsageError):
+        await task
+    await log.table("users").put("bob", "new")
+    await consume(log.queue("g", streams=streams, idle_timeout=3), seen)
+    assert (seen, warnings) == ([b"new"], [])
 
 
 @archive_test()
