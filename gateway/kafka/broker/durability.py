@@ -11,7 +11,9 @@ from corfu.gateway.kafka.state.topic_copies import required_copies
 from corfu.messages import GetStatus, StatusIs
 from corfu.types import SyncMode
 
-_FLUSH_EACH_WRITE = {"flush.messages": "1", "flush.ms": "0"}
+_FLUSH_CONFIGS = "flush.messages", "flush.ms"
+_NEVER = 2**63 - 1
+"""The default of both, with which Kafka leaves flushing to the operating system."""
 
 
 async def fetch_copies(log: LogClient) -> int:
@@ -36,10 +38,11 @@ async def check_durability(
             f"{COPIES_CONFIG}={copies} would not apply, because the cluster acknowledges a record "
             f"with {kept}: lower it, or raise --min-copies with `corfu chain copies`",
         )
-    for name, value in _FLUSH_EACH_WRITE.items():
-        if changed.get(name) == value and cluster.layout.sync is not SyncMode.ALWAYS:
+    for name in _FLUSH_CONFIGS:
+        value = int(changed.get(name, _NEVER))
+        if value < _NEVER and cluster.layout.sync is not SyncMode.ALWAYS:
             raise RefusedError(
                 Code.INVALID_CONFIG,
-                f"{name}={value} would not apply, because the cluster acknowledges a record before "
-                "it is flushed: omit it, or use a cluster with the sync mode always",
+                f"{name}={value} would not apply, because the cluster leaves flushing to the "
+                "operating system: omit it, or use a cluster with the sync mode always",
             )

@@ -159,20 +159,43 @@ async def accepted_configs(
     if right is RetentionRight.NONE:
         described = limit_configs(retention)
         described |= configs_in_force(before, partitions, state, retention)
-        if policy_of(described | changed, partitions) == policy_of(described, partitions):
+        if _settings_of(described | changed, partitions) == _settings_of(described, partitions):
             if stream.owner in (Interface.NATIVE, Interface.KAFKA):
                 return after
             # Stored configs would take the policy from its owner.
             kept = {name: before[name] for name in changed if name in before}
             return {name: value for name, value in after.items() if name not in changed} | kept
-    elif state is None or stream.owner is Interface.KAFKA:
+    elif stream.id is None or stream.owner is Interface.KAFKA:
+        return after
+    elif not await log.archive.has_policies():
+        # The configs of all topics then only keep records, which `check_retention` ensures.
         return after
     else:
-        policy = policy_of(after, partitions)
-        protected = replace(state, owner=PolicyOwner.UNADOPTED, policy=policy)
-        if policy.inherits or limits_in_force(protected, retention) == _limits_of(policy):
+        # An idle archive has the policies too.
+        state = state or await log.archive.state_of(stream.id, request_deadline(log))
+        old, new = policy_of(before, partitions), policy_of(after, partitions)
+        if state.owner is PolicyOwner.TOPIC or _applies_unadopted(state, old, new, retention):
             return after
     raise RefusedError(Code.POLICY_VIOLATION, str(stream.retention_refusal(actor)))
+
+
+def _settings_of(configs: Mapping[str, str], partitions: int) -> tuple[StreamPolicy, StreamPolicy]:
+    """Return the policy of some configs, and one with the limits that cleanup.policy disables."""
+    with_all_limits = {**configs, "cleanup.policy": "compact,delete"}
+    return policy_of(configs, partitions), policy_of(with_all_limits, partitions)
+
+
+def _applies_unadopted(
+    state: StreamState, old: StreamPolicy, new: StreamPolicy, retention: Retention
+) -> bool:
+    """Return True if a change applies to a stream whose topic can keep records, but delete none."""
+    with_old_limits = replace(
+        new, inherits=old.inherits, time_s=old.time_s, size_bytes=old.size_bytes
+    )
+    if new.compacts and with_old_limits != old:
+        return False
+    protected = replace(state, owner=PolicyOwner.UNADOPTED, policy=new)
+    return new.inherits or limits_in_force(protected, retention) == _limits_of(new)
 
 
 async def delete_topic_records(registry: StreamRegistry, topic: Topic, end: Offset) -> None:

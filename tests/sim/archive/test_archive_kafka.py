@@ -218,6 +218,9 @@ async def test_admin_policy_is_described_and_cannot_be_changed_by_configs(scenar
     line = scenario.gateways[0].connect()
     assert (await configs(line, "t"))["retention.ms"].value == "3600000"
     assert await alter(line, "t", ("retention.ms", SET, "5")) == Code.POLICY_VIOLATION
+    for name in ("max.compaction.lag.ms", "min.compaction.lag.ms", "delete.retention.ms"):
+        assert await alter(line, "t", (name, SET, "1000")) == Code.POLICY_VIOLATION
+        assert not await alter(line, "t", (name, SET, (await configs(line, "t"))[name].value))
     assert not await alter(line, "t", ("retention.ms", SET, "3600000"))
     assert not await alter(line, "t", ("max.message.bytes", SET, "5000"))
     with pytest.raises(UsageError, match="corfu retention off --stream"):

@@ -285,6 +285,28 @@ async def test_turning_the_archive_on_by_hand_deletes_nothing(site):
 
 
 @pytest.mark.more
+@pytest.mark.parametrize("is_active", [False, True])
+def test_configs_that_would_delete_native_records_are_refused(is_active):
+    @idle_site
+    async def test_body(site):
+        if is_active:
+            await site.scenario.archive_on()
+        kafka = site.admin["Kafka"]
+        for name in ("listed", "new"):
+            await site.log.stream(name).append(b"record", key="k")
+        await kafka.partitions("listed")
+        cleanups = ("cleanup.policy", "compact"), ("cleanup.policy", "compact,delete")
+        for config in (*cleanups, ("retention.ms", "1000")):
+            assert not await kafka.configure("listed", *config)
+            assert not await kafka.create("new", configs=[config])
+        assert await kafka.configure("listed", "retention.ms", "-1")
+        assert await kafka.create("own", configs=cleanups[:1])
+        assert await kafka.configure("own", "max.compaction.lag.ms", "1000")
+
+    test_body()
+
+
+@pytest.mark.more
 @idle_site
 async def test_retention_change_by_an_older_gateway_discards_the_stored_policies(site):
     directory, deadline = site.log.directory, site.scenario.deadline()

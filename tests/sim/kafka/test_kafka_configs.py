@@ -150,7 +150,9 @@ async def test_replication_factor_above_the_number_of_copies_is_refused(scenario
 async def test_durability_that_the_cluster_does_not_provide_is_refused(scenario):
     kept = (await scenario.log()).internals.backend.cluster.layout.min_replicas
     await scenario.create("t", configs={"min.insync.replicas": str(kept)})
-    for name, value in (("min.insync.replicas", str(kept + 1)), ("flush.messages", "1")):
+    assert not await alter(scenario, "t", ("flush.messages", SET, str(2**63 - 1)))
+    flushes = ("flush.messages", "1"), ("flush.messages", "2"), ("flush.ms", "1000")
+    for name, value in (("min.insync.replicas", str(kept + 1)), *flushes):
         assert await creation_error(scenario, "u", {name: value}) is Code.INVALID_CONFIG
         assert await alter(scenario, "t", (name, SET, value)) is Code.INVALID_CONFIG
     assert await names(scenario) == ["t"]
