@@ -454,7 +454,7 @@ class ArchiveAuditor:
                 continue
             if any(permit(record) for permit in self.record_permits):
                 self.compacted_at[record] = self._world.loop.now
-                self._world.count("records removed below a partition's start")
+                self._world.count("single records removed on request")
                 continue
             if not is_allowed or record.key is None:
                 raise RuleBroken(f"deletion: {record} was removed under {state}")

@@ -17,7 +17,7 @@ from corfu.tools.lab.sim.world import World
 from corfu.types import Offset, Position, Record, StreamId
 
 from .audit import ArchiveAuditor
-from .files import NAME_HEADER
+from .files import NAME_HEADER, StoredRecord
 
 PLAIN = ""
 """Stands for the stream of records that have none."""
@@ -85,6 +85,15 @@ class ArchiveModel:
         self.erasures: list[tuple[float, str, bytes, int]] = []
         self.scans: list[Scan] = []
         self._at: dict[Position, Written] = {}
+        auditor.record_permits.append(self._is_erased_letter)
+
+    def _is_erased_letter(self, record: StoredRecord) -> bool:
+        """Return True for a dead letter whose record is erased (rule `erasure-covers-letters`)."""
+        written = self.written.get(name_of(record.data, record.name))
+        if written is None or written.position is None or record.stream in self.ids.values():
+            return False
+        origin = self.ids[written.stream], written.key, written.position.offset
+        return self._auditor.erasures.covers(*origin)
 
     def place(self, written: Written, position: Position) -> None:
         """Record the position that an append or a read has reported for a record."""
