@@ -118,6 +118,8 @@ class ImageDisk:
 
     __slots__ = ("files", "steps")
 
+    is_hung = False
+
     def __init__(self, image: Mapping[str, bytes], steps: list[Step] | None = None) -> None:
         self.files = dict(image)
         self.steps = steps
