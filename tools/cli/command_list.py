@@ -109,7 +109,7 @@ SECTIONS: dict[str, dict[str, ListedCommand]] = {
         ),
         "service": ListedCommand(
             "corfu.tools.cli.cluster.service:service",
-            "List or remove the gateways, archivers, mirrors and backups that are expected.",
+            "List, add or remove the gateways, archivers, mirrors and backups that are expected.",
         ),
         "entry": ListedCommand(
             "corfu.tools.cli.cluster.entry:entry",

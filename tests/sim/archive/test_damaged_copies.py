@@ -52,11 +52,13 @@ async def test_copies_with_damage_in_different_parts_repair_each_other(scenario,
 @archive_test(archivers=2, units_per_chain=2)
 async def test_read_finds_the_intact_blocks_of_a_file_that_cannot_be_repaired(scenario):
     log, records = await placed_archive(scenario, 20)
-    file, _, blocks = largest_file(scenario)
+    file, data, blocks = largest_file(scenario)
     damage(scenario, file, [blocks[0], blocks[-1]], [blocks[1], blocks[-1]])
     await asyncio.sleep(10)
-    end = records[10].position.offset
-    assert await read_through(log, scenario.archivers[0], end=end) == records[:10]
+    end = decode_footer(file, data[file.footer_at :])[-1].contents.first
+    intact = [each for each in records if each.position.offset < end]
+    assert len(blocks) > 2
+    assert await read_through(log, scenario.archivers[0], end=end) == intact
     with pytest.raises(ArchiveFileError, match=file.name):
         await read(log, "a")
 

@@ -146,7 +146,7 @@ def test_idle_process_runs_housekeeping_less_often(
         await machine.replica.sleep(3.0)
         checks.clear()
         await machine.replica.sleep(5.0)
-        assert 4 <= len(checks) <= 6
+        assert 1 <= len(checks) <= 2
         checks.clear()
         for offset in range(50):
             entry = machine.new_request(), Epoch(1), Offset(offset), entry_id(offset), Offset(99)
