@@ -84,6 +84,8 @@ class CheckedDiskWorker:
 
     def __init__(self, worker: DiskWorker, now: Callable[[], float]) -> None:
         self._worker = worker
+        self.run = worker.run
+        """See `DiskWorker`. Every commit calls it, so it is not wrapped."""
         self._now = now
         self._writes, self._reads = _JobQueue(now), _JobQueue(now)
         self._journal: CommitLog | None = None
@@ -91,10 +93,6 @@ class CheckedDiskWorker:
         self._commits_seen = 0
         self._committed_at = now()
         self._errno = 0
-
-    def run(self, operations: Sequence[DiskOperation], done: Callable[[], None]) -> bool:
-        """See `DiskWorker`."""
-        return self._worker.run(operations, done)
 
     def background(
         self, operations: Sequence[DiskOperation], done: Callable[[OSError | None], None]
