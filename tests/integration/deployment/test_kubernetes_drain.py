@@ -112,7 +112,6 @@ def test_each_drain_of_the_manuals_cluster_finishes_and_a_second_one_waits(tmp_p
             assert drain(cluster, second, STEP_S_MAX)
 
 
-@pytest.mark.long
 def test_older_cluster_is_upgraded_with_its_kustomization(tmp_path):
     text = f'keys = false\nimage = "{OLD_IMAGE}"\n{SMALL}'
     with started(tmp_path, text, old_environment()) as cluster:

@@ -5,6 +5,7 @@ The native clients, the mirror and the backup keep their old versions throughout
 
 import asyncio
 import contextlib
+import json
 import signal
 import sys
 from dataclasses import replace
@@ -30,10 +31,10 @@ from tests.integration.running import (
     DEADLINE_S,
     background,
     command,
+    corfu,
     dev,
     environment,
     eventually,
-    healthy_status,
     output_of,
     remove_journals,
     require_no_traceback,
@@ -112,6 +113,19 @@ def native_load(cluster, other, folder, old):
         assert [each.poll() for each in services] == [None, None], log.read_text()
 
 
+def settled_status(cluster):
+    """Wait until the only problem is the mirror that the release's program stops between steps."""
+
+    def is_settled(done):
+        if done.returncode not in (0, 1) or not done.stdout:
+            return False
+        problems = (e for e in json.loads(done.stdout)["findings"] if e["severity"] != "note")
+        return all((e["code"], e["subject"]) == ("mirror_failing", "mirror east") for e in problems)
+
+    status = partial(corfu, "status", "-o", "json", cluster=cluster)
+    return json.loads(eventually(status, is_settled, STEP_S_MAX).stdout)
+
+
 async def upgrade(cluster, program):
     process, is_unit = cluster.process(program.role, program.id), program.role == "storage"
     if is_unit:
@@ -121,7 +135,7 @@ async def upgrade(cluster, program):
     await cluster.restart(process)
     if is_unit:
         output_of(cluster, "maintenance", "end", program.id)
-    healthy_status(cluster, STEP_S_MAX)
+    settled_status(cluster)
 
 
 def finish_upgrade(cluster):
@@ -130,10 +144,10 @@ def finish_upgrade(cluster):
 
 
 async def crash_leader(cluster):
-    leader = cluster.process("sequencer", healthy_status(cluster, STEP_S_MAX)["leader"])
+    leader = cluster.process("sequencer", settled_status(cluster)["leader"])
     await leader.kill()
     await cluster.restart(leader)
-    healthy_status(cluster, STEP_S_MAX)
+    settled_status(cluster)
 
 
 async def require_progress(gateways):
