@@ -8,7 +8,9 @@ from corfu.runtime.disk_check import CheckedDiskWorker
 
 def test_read_from_the_page_cache_does_not_shorten_the_time_for_a_large_read():
     clock, reads = [0.0], []
-    disk = SimpleNamespace(fetch=lambda name, position, length, done, fresh: reads.append(done))
+    disk = SimpleNamespace(
+        run=None, fetch=lambda name, position, length, done, fresh: reads.append(done)
+    )
     worker = CheckedDiskWorker(disk, lambda: clock[0])
     worker.fetch("large", 0, 64 << 20, lambda _: None)
     worker.fetch("cached", 0, 100, lambda _: None)
