@@ -162,7 +162,9 @@ async def test_stopped_unit_is_reported_as_stopped_and_not_as_old(world):
 async def test_replica_is_a_problem_if_it_is_more_than_one_release_behind(world):
     await asyncio.sleep(4)
     world.follower.process._driver._version = "0.6.0"
-    assert await Poller(world).problems() == []
+    # That release is supported, but not after the cluster's upgrade.
+    (problem,) = await Poller(world).problems()
+    assert problem.endswith("runs version 0.6.0, and cannot follow the leader: upgrade it")
     world.follower.process._driver._version = "0.1.1.dev20261231142953"
     (problem,) = await Poller(world).problems()
     assert problem.startswith(f"replica {world.follower.name[-1]} (version ")
