@@ -197,13 +197,14 @@ async def test_eviction_advances_beside_a_slow_archiver_while_manifests_change(
     log, _ = await placed_archive(scenario, 4)
     archives = (host.process.archive for host in scenario.archivers)
     store = next(each for each in archives if not each.is_worker).copies.store
+    end = await log.tail()
     get, store.get, marks = store.get, slow_get, []
     # Each verification takes longer than the last, because more files have been written meanwhile.
     while len(marks) < 100 or (marks[-1] == marks[50] and len(marks) < 600):
         await log.stream("a").append(scenario.rng.randbytes(1000))
         await asyncio.sleep(0.5)
         marks.append((await status_of(scenario, log)).trim_mark)
-    assert marks[10] < marks[50] < marks[-1], marks
+    assert end < marks[50] < marks[-1], marks
 
 
 @placed_test(archivers=2, units_per_chain=1)
