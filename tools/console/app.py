@@ -76,8 +76,8 @@ def application(
         del files[_ADMIN]
 
     async def state_json() -> dict[str, object]:
-        deeds = {} if actions is None else {"deeds": actions.as_json()}
-        return {**await monitor.state(), "page": page, **deeds}
+        recent = {} if actions is None else {"deeds": actions.as_json()}
+        return {**await monitor.state(), "page": page, **recent}
 
     async def state(_request: Request) -> Response:
         return _JsonResponse(await state_json())

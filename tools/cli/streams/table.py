@@ -184,8 +184,8 @@ def drop(name: str, force: bool, opts: CommonOptions) -> None:
 
 def _reader_text(group: GroupSummary) -> str:
     name = group.name.removesuffix(QUEUE_GROUP_SUFFIX)
-    fate = "is deleted" if len(group.streams) == 1 else "keeps its other streams"
-    return f"; the {'group' if name == group.name else 'queue'} {name} is stopped and {fate}"
+    outcome = "is deleted" if len(group.streams) == 1 else "keeps its other streams"
+    return f"; the {'group' if name == group.name else 'queue'} {name} is stopped and {outcome}"
 
 
 async def _existing(log: LogClient, name: str, *, skip_lost: bool = False) -> Table:
