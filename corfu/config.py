@@ -22,6 +22,9 @@ MIN_REPLICAS_DEFAULT = 2
 BURST_BYTES_MAX = 64 << 10
 """A message up to this size is sent in one burst. Larger ones use an acknowledged transfer."""
 
+SMALL_DATAGRAM_BYTES_MAX = 512
+"""The UDP payload that every path must carry. Up to this size, nothing is probed or segmented."""
+
 LAYOUT_POLL_S = 10.0
 """Interval at which clients and spares ask for the current replicas: `clients-know-a-replica`."""
 

@@ -186,6 +186,22 @@ class Datagrams(Protocol):
         """
         ...
 
+    @property
+    def segments(self) -> bool:
+        """True if segmentation offload can send several datagrams as one buffer."""
+        ...
+
+    def set_segmentation(self, to: Address, is_enabled: bool) -> None:
+        """Resume or suspend segmented sends to a peer. They are enabled at first."""
+        ...
+
+    def send_probes(self, to: Address, segments: list[bytes], single: bytes) -> None:
+        """Send equally long datagrams as one buffer, even to a suspended peer, and then `single`.
+
+        The buffer is dropped if it cannot be segmented.
+        """
+        ...
+
     def has_input(self) -> bool:
         """Return True if a datagram has arrived that has not been passed to `receive` yet."""
         ...

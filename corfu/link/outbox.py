@@ -151,6 +151,10 @@ class FrameOutbox:
 
     def put_path_probe(self, to: Address, serial: int, size: int, trigger: RequestId) -> None:
         """Like `put_probe`, but in a datagram of its own that is padded to `size` bytes."""
+        self._path_probes.append((self.path_probe(serial, size, trigger), to))
+
+    def path_probe(self, serial: int, size: int, trigger: RequestId) -> bytes:
+        """Return the datagram of a path probe, and count its frames and bytes as sent."""
         header = self._probe_header(trigger)._replace(offset=Offset(size))
         probe = encode_probe(FragmentProbe(VALIDATION_PROBE, serial))
         frames = [self._control_frame(FRAGMENT_PROBE, header, probe)]
@@ -162,7 +166,7 @@ class FrameOutbox:
         assert left == 0
         self._counters.frames_out += len(frames)
         self._counters.bytes_out += size
-        self._path_probes.append((b"".join(frames), to))
+        return b"".join(frames)
 
     def _probe_header(self, trigger: RequestId) -> Frame:
         name = self.key_of_request(trigger)
@@ -196,7 +200,7 @@ class FrameOutbox:
         counters = self._counters
         sizes = self.sizes
         for to, frames in queued.items():
-            largest = sizes.large_sent[to][0] if to in sizes.large_sent else sizes.base
+            largest = sizes.large_sent[to][0] if to in sizes.large_sent else sizes.small
             counters.frames_out += len(frames)
             for datagram in frames if len(frames) == 1 else self._packed(to, frames):
                 size = len(datagram)

@@ -6,7 +6,8 @@ that probe is lost, it is repeated along with smaller ones. The size is reduced 
 ones keep arriving and the large one never does, which ordinary loss rarely causes. A reduced path
 is soon probed with the configured size again. The paths to other servers are probed at once.
 
-The prober also passes samples of the sent datagrams to `corfu.link.path_raising`.
+The prober also passes samples of the sent datagrams to `corfu.link.path_raising` and
+`corfu.link.path_segmentation`.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from msgspec import Struct
 
 from corfu.link.outbox import FrameOutbox
 from corfu.link.path_raising import PathRaiser
+from corfu.link.path_segmentation import SegmentationProber
 from corfu.link.path_sizes import PATHS_MAX, LargeSent
 from corfu.types import Address, RequestId
 
@@ -87,6 +89,7 @@ class PathProber:
         take_large_sent: Returns and forgets the large datagrams that the fast path has sent.
         on_change: Called with a peer and its reduced limit, or None for the configured size.
         raiser: Probes sizes above the configured one; None if that is an upper limit.
+        segmentation: Probes segmented sends.
     """
 
     def __init__(
@@ -114,6 +117,7 @@ class PathProber:
         self.take_large_sent: Callable[[], LargeSent] = dict
         self.on_change: Callable[[Address, int | None], None] = lambda _to, _size: None
         self.raiser = PathRaiser(outbox, admit, self._new_serial) if raises else None
+        self.segmentation = SegmentationProber(outbox, admit, self._new_serial)
         self._outbox = outbox
         self._admit = admit
         self._servers = servers
@@ -150,7 +154,7 @@ class PathProber:
     def _run_round(self, now: float) -> None:
         """Continue the searches, and start those that are due."""
         if now >= self._confirm_at:
-            self._queue_confirmations()
+            self._queue_confirmations(now)
         for to, search in list(self._searches.items()):
             self._continue(to, search, now)
         due = ((to, timer) for to, timer in self._raise_timers.items() if timer.due <= now)
@@ -168,6 +172,7 @@ class PathProber:
         """Handle the acknowledgement of a probe of `size` bytes."""
         if self.raiser is not None:
             self.raiser.on_ack(sender, serial, size, now)
+        self.segmentation.on_ack(sender, serial, size)
         search = self._searches.get(sender)
         if search is None or search.serial != serial:
             return
@@ -186,7 +191,7 @@ class PathProber:
 
     def _sample(self, now: float) -> None:
         assert self.raiser is not None
-        sent = self._collect_large_sent()
+        sent = self._collect_large_sent(now)
         if not sent:
             self.is_scheduled = False
             self._sample_at = math.inf
@@ -195,17 +200,18 @@ class PathProber:
         interval_s = _SAMPLE_S if self.raiser.on_sample(sent, now) else _STEADY_SAMPLE_S
         self._sample_at = now + min(max(interval_s, len(sent) * _SAMPLE_S_PER_PEER), CONFIRM_S)
 
-    def _collect_large_sent(self) -> LargeSent:
+    def _collect_large_sent(self, now: float) -> LargeSent:
         """Add the large datagrams since the last call to `_sampled`, and return them."""
         for to, (size, prefix) in self.take_large_sent().items():
             self.sizes.record(to, size, prefix)
         sent, self.sizes.large_sent = self.sizes.large_sent, {}
         _merge_largest(self._sampled, sent)
+        self.segmentation.on_sample(sent, now)
         return sent
 
-    def _queue_confirmations(self) -> None:
+    def _queue_confirmations(self, now: float) -> None:
         if self.raiser is None:
-            self._collect_large_sent()
+            self._collect_large_sent(now)
             self.is_scheduled = False
         _merge_largest(self._unconfirmed, self._sampled)
         self._sampled.clear()

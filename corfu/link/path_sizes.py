@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from corfu.codec import HEADER_BYTES
+from corfu.config import SMALL_DATAGRAM_BYTES_MAX
 from corfu.link.transfer import fragments_of
 from corfu.types import Address
 
-FALLBACK_SIZES = (1200, 512)
+FALLBACK_SIZES = (1200, SMALL_DATAGRAM_BYTES_MAX)
 """The UDP payload sizes for paths that drop larger datagrams. Every path must carry the last."""
 
 PATHS_MAX = 16_384
@@ -36,7 +37,8 @@ class PathSizes:
         configured: The limit for a peer that is in neither `reduced` nor `raised`.
         overhead_bytes: What encryption adds to each of these sizes.
         usable: The possible limits up to the configured one, ascending.
-        base: The lowest limit. A datagram above it is large.
+        base: The lowest limit.
+        small: A datagram above this size is large.
         reduced: The limits that are below the configured one.
         raised: The limits that are above it.
         large_sent: The large datagrams that the prober has not taken yet.
@@ -49,6 +51,7 @@ class PathSizes:
         "overhead_bytes",
         "raised",
         "reduced",
+        "small",
         "usable",
     )
 
@@ -57,6 +60,7 @@ class PathSizes:
         self.overhead_bytes = overhead_bytes
         self.usable = usable_sizes(configured, overhead_bytes)
         self.base = self.usable[0]
+        self.small = SMALL_DATAGRAM_BYTES_MAX - overhead_bytes
         self.reduced: dict[Address, int] = {}
         self.raised: dict[Address, int] = {}
         self.large_sent: LargeSent = {}

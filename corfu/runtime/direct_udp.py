@@ -21,6 +21,7 @@ from corfu.runtime.sockets import (
     is_readable,
     probe_closed_port,
     recv_buffer_bytes,
+    send_probes,
     unfragmented_bytes_max,
 )
 from corfu.types import Address
@@ -74,6 +75,14 @@ class DirectDatagrams:
     def send(self, datagrams: Sequence[tuple[bytes, Address]]) -> None:
         """Send the endpoint's queued datagrams, then these. Errors are counted, never raised."""
         self._socket.send(self._endpoint, list(datagrams))
+
+    def set_segmentation(self, to: Address, is_enabled: bool) -> None:
+        """See `Datagrams`."""
+        self._socket.set_segmentation(to, is_enabled)
+
+    def send_probes(self, to: Address, segments: list[bytes], single: bytes) -> None:
+        """See `Datagrams`."""
+        send_probes(self.sock, to, segments, single)
 
     async def is_port_closed(self, to: Address) -> bool:
         """See `Datagrams`."""

@@ -26,6 +26,7 @@ from corfu.link import Link, LinkCounters
 from corfu.link.access import ROLE_BY_FIELDS, Denial, KeyPolicy
 from corfu.link.foreign_clusters import ForeignPeer
 from corfu.link.path_mtu import REDUCED_PATHS_COUNTER
+from corfu.link.path_segmentation import UNSEGMENTED_PATHS_COUNTER
 from corfu.messages import (
     REPLIES,
     Count,
@@ -300,8 +301,11 @@ class Driver:
         if paths.raiser is not None:
             paths.raiser.unfragmented_bytes_max = self._datagrams.unfragmented_bytes_max
             paths.raiser.on_change = self._set_fast_path_size
+        if self._datagrams.segments:
+            paths.segmentation.on_change = self._datagrams.set_segmentation
+            paths.segmentation.send_probes = self._send_segmentation_probes
         if self._fast_path is not None:
-            self._fast_path.set_base_size(paths.sizes.base)
+            self._fast_path.set_base_size(paths.sizes.small)
             paths.take_large_sent = self._fast_path.take_large_sent
         if self._fast_path is None:
             self._datagrams.listen(self._on_datagram)
@@ -817,6 +821,15 @@ class Driver:
                     "--cluster-id, or was given an address of the other cluster"
                 )
 
+    def _send_segmentation_probes(self, to: Address, segments: list[bytes], single: bytes) -> None:
+        probes = [(each, to) for each in (*segments, single)]
+        if self.handshaker is not None:
+            probes = self.handshaker.cipher.encrypt(probes, self._loop.time())
+        # The cipher returns nothing during a handshake, or for a revoked key.
+        if probes:
+            *segments, single = (data for data, _ in probes)
+            self._datagrams.send_probes(to, segments, single)
+
     def _set_fast_path_size(self, to: Address, size: int | None) -> None:
         if self._fast_path is not None:
             self._fast_path.set_path_size(to, size)
@@ -929,6 +942,7 @@ class Driver:
         totals |= {f"dropped_{reason}": count for reason, count in sorted(drops.items())}
         totals["sends_dropped"] = self.sends_dropped
         totals[REDUCED_PATHS_COUNTER] = len(self.link.paths.sizes.reduced)
+        totals[UNSEGMENTED_PATHS_COUNTER] = len(self.link.paths.segmentation.suspended)
         totals[VERSION_COUNTER_PREFIX + self._version] = 1
         totals["loop_delay_us"] = round(1e6 * self._loop_delay.recent_s(self._loop.time()))
         totals["compiled"] = int(self._fast_path is not None)

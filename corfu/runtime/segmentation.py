@@ -13,10 +13,11 @@ from __future__ import annotations
 import errno
 import socket
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple, Protocol
 
+from corfu.config import SMALL_DATAGRAM_BYTES_MAX
 from corfu.types import Address
 
 UDP_SEGMENT = 103
@@ -31,8 +32,6 @@ GSO_BYTES_MAX = 65_000
 GSO_FAILURE_ERRNOS = frozenset({errno.EINVAL, errno.EIO, errno.EMSGSIZE})
 """Errors of a send that could not be segmented, usually because the path MTU is too small."""
 
-_BACKOFF_DATAGRAMS = 10_000
-_BACKOFF_ADDRESSES_MAX = 1024
 _LENGTH = struct.Struct("=H")
 
 
@@ -63,41 +62,13 @@ class SocketOptions(Protocol):
         ...
 
 
-class GsoBackoff:
-    """Tracks the addresses for which GSO is suspended after a failed send.
-
-    The suspension is temporary because a path's MTU may grow again, and per address because other
-    paths are unaffected.
-    """
-
-    __slots__ = ("_remaining",)
-
-    def __init__(self) -> None:
-        self._remaining: dict[Address, int] = {}
-
-    def start(self, to: Address) -> None:
-        """Suspend GSO for the next `_BACKOFF_DATAGRAMS` datagrams to this address."""
-        if len(self._remaining) >= _BACKOFF_ADDRESSES_MAX:
-            self._remaining.clear()
-        self._remaining[to] = _BACKOFF_DATAGRAMS
-
-    def applies(self, to: Address, datagrams: int) -> bool:
-        """Return True if these datagrams must be sent one by one, and count them if so."""
-        remaining = self._remaining.get(to)
-        if remaining is None:
-            return False
-        if remaining > datagrams:
-            self._remaining[to] = remaining - datagrams
-        else:
-            del self._remaining[to]
-        return True
-
-
-def gso_batches(datagrams: Sequence[tuple[bytes, Address]]) -> Iterator[GsoBatch]:
+def gso_batches(
+    datagrams: Sequence[tuple[bytes, Address]], suspended: Container[Address]
+) -> Iterator[GsoBatch]:
     """Group consecutive datagrams into batches, preserving their order.
 
     The datagrams of a batch have the same destination and size, except that the last may be
-    shorter.
+    shorter. A small datagram, or one to a `suspended` peer, starts no batch of several.
     """
     group: list[bytes] = []
     to: Address | None = None
@@ -119,7 +90,7 @@ def gso_batches(datagrams: Sequence[tuple[bytes, Address]]) -> Iterator[GsoBatch
         group.append(data)
         total += size
         # A shorter datagram ends its batch, because the kernel splits at equal intervals.
-        extendable = size == segment
+        extendable = size == segment > SMALL_DATAGRAM_BYTES_MAX and target not in suspended
     if to is not None:
         yield _make_batch(group, to, segment)
 

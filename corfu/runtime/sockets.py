@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import ipaddress
 import select
 import selectors
 import socket
 import struct
 from asyncio.trsock import TransportSocket
 from collections.abc import Callable
-from functools import partial
+from contextlib import suppress
+from functools import lru_cache, partial
 from pathlib import Path
 
 from msgspec import Struct
 
 from corfu.runtime.portability import is_linux
-from corfu.runtime.segmentation import enable_gro
+from corfu.runtime.segmentation import GSO_FAILURE_ERRNOS, enable_gro, gso_control_message
 from corfu.runtime.threads import in_background_thread, unpatched
 from corfu.types import Address
 
@@ -47,7 +49,7 @@ class UdpCounters(Struct):
     """Counters of a UDP socket since it was bound.
 
     Attributes:
-        sent: Datagrams passed to the kernel.
+        sent: Datagrams passed to the kernel, or queued for it.
         calls: System calls used to send them.
         received: Buffers received. The kernel may have coalesced several datagrams into one.
         errors_in: Errors reported while receiving, mostly ICMP port-unreachable.
@@ -55,7 +57,7 @@ class UdpCounters(Struct):
         oversize: Datagrams not sent because they exceed the maximum UDP payload.
         no_address: Datagrams not sent because the host is not numeric or has another address
             family.
-        blocked: Datagrams not sent because the send buffer was full.
+        blocked: Datagrams not sent because the send buffer and the backlog were full.
     """
 
     sent: int = 0
@@ -116,6 +118,33 @@ def _enlarge_buffer(sock: socket.socket, option: int) -> None:
 def family_of(address: Address) -> socket.AddressFamily:
     """Return the address family of a socket bound to `address`. It can reach no other family."""
     return socket.AF_INET6 if ":" in address.host else socket.AF_INET
+
+
+@lru_cache(maxsize=65_536)
+def is_destination(to: Address, family: socket.AddressFamily) -> bool:
+    """Return True if a socket of this family can send to an address, which a peer may have chosen.
+
+    Host names are rejected because the send call would resolve them and block the event loop.
+    """
+    try:
+        ipaddress.ip_address(to.host)
+    except ValueError:
+        return False
+    return family_of(to) == family and 0 < to.port < 65_536
+
+
+def send_probes(sock: socket.socket, to: Address, segments: list[bytes], single: bytes) -> None:
+    """See `Datagrams`. An error loses the probes, which is what the prober must observe."""
+    if not is_destination(to, sock.family):
+        return
+    try:
+        sock.sendmsg(segments, [gso_control_message(len(segments[0]))], 0, (to.host, to.port))
+    except OSError as error:
+        if error.errno not in GSO_FAILURE_ERRNOS:
+            # A full buffer is no evidence about segmentation, so the whole round is left out.
+            return
+    with suppress(OSError):
+        sock.sendto(single, (to.host, to.port))
 
 
 def source_towards(to: Address) -> str | None:

@@ -8,8 +8,6 @@ counted instead of raised, because the link retransmits what matters.
 from __future__ import annotations
 
 import asyncio
-import ipaddress
-import select
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -19,11 +17,11 @@ from types import ModuleType
 import asyncio_dgram
 from asyncio_dgram.aio import DatagramServer
 
+from corfu.runtime.backlog import Backlog
 from corfu.runtime.direct_udp import DirectDatagrams
 from corfu.runtime.event_loop import background_task
 from corfu.runtime.segmentation import (
     GSO_FAILURE_ERRNOS,
-    GsoBackoff,
     GsoBatch,
     gso_batches,
     gso_control_message,
@@ -33,12 +31,13 @@ from corfu.runtime.sockets import (
     UdpCounters,
     bound_socket,
     drops,
+    is_destination,
     is_readable,
     probe_closed_port,
     recv_buffer_bytes,
+    send_probes,
     unfragmented_bytes_max,
 )
-from corfu.runtime.threads import unpatched
 from corfu.types import Address
 
 DATAGRAM_BYTES_MAX = 65507
@@ -47,16 +46,19 @@ DATAGRAM_BYTES_MAX = 65507
 _READ_BYTES = 65536
 _KEPT_BYTES = 16 << 20
 _YIELD_EVERY = 64
-_TARGETS_MAX = 65536
+_ORIGINS_MAX = 65536
+
+_BLOCKED_RETRY_S = 0.001
+"""Delay until a blocked send is repeated. Only the transport may watch the socket."""
 
 
 class UdpDatagrams:
     """`Datagrams` over asyncio-dgram. Use it only on the event loop that called `bind_udp`.
 
-    Datagrams pass through asyncio-dgram's transport and protocol, but bypass its coroutines, which
-    would double the cost of each system call (measured with uvloop: 6.6 against 13 us). That
-    requires the library's private attributes. Only GSO batches are written directly to the socket,
-    because the transport cannot pass a segment size.
+    Received datagrams pass through asyncio-dgram's transport and protocol, but bypass its
+    coroutines, which would double the cost of each system call (measured with uvloop: 6.6 against
+    13 us). That requires the library's private attributes. Datagrams are sent directly to the
+    socket, because the transport cannot pass a segment size.
     """
 
     def __init__(
@@ -70,20 +72,19 @@ class UdpDatagrams:
         self.counters = UdpCounters()
         self._stream = stream
         inner = vars(stream)
-        self._transport: asyncio.DatagramTransport = inner["_transport"]
         self._receive_queue: asyncio.Queue[tuple[bytes | None, tuple[str, int]]] = inner["_recvq"]
-        self._errors: asyncio.Queue[Exception] = inner["_excq"]
-        self._writable: asyncio.Event = inner["_drained"]
+        inner["_excq"].put_nowait = self._count_receive_error
         self._address = address
-        self._version = 6 if ":" in address.host else 4
+        self._family = sock.family
         self.sock = sock
         self._receive: Callable[[bytes, Address], None] | None = None
         self._reader: asyncio.Task[None] | None = None
-        self._targets: dict[Address, tuple[str, int] | None] = {}
         self._closed = False
-        self._write_paused = False
         self._segments = supports_gso(sock)
-        self._gso_backoff = GsoBackoff()
+        self._suspended: set[Address] = set()
+        self._backlog = Backlog()
+        self._retry: asyncio.TimerHandle | None = None
+        """The timer of the blocked send, behind which new datagrams are queued."""
 
     @property
     def address(self) -> Address:
@@ -109,15 +110,22 @@ class UdpDatagrams:
         if self._closed:
             return
         if len(datagrams) > 1 and self._segments:
-            for batch in gso_batches(datagrams):
-                if batch.segment and not self._gso_backoff.applies(batch.to, batch.datagrams):
-                    self._send_batch(batch)
-                else:
-                    for data in batch.payloads:
-                        self._send(data, batch.to)
+            for batch in gso_batches(datagrams, self._suspended):
+                self._send(batch)
         else:
             for data, to in datagrams:
-                self._send(data, to)
+                self._send(GsoBatch(data, to, 0, 1))
+
+    def set_segmentation(self, to: Address, is_enabled: bool) -> None:
+        """See `Datagrams`."""
+        if is_enabled:
+            self._suspended.discard(to)
+        else:
+            self._suspended.add(to)
+
+    def send_probes(self, to: Address, segments: list[bytes], single: bytes) -> None:
+        """See `Datagrams`."""
+        send_probes(self.sock, to, segments, single)
 
     async def is_port_closed(self, to: Address) -> bool:
         """See `Datagrams`."""
@@ -131,49 +139,46 @@ class UdpDatagrams:
         """See `Datagrams`."""
         return is_readable(self.sock)
 
-    def _send(self, data: bytes, to: Address) -> None:
+    def _send(self, batch: GsoBatch) -> None:
         counters = self.counters
-        target = self._targets.get(to) or self._target(to)
-        if target is None:
-            counters.no_address += 1
-        elif len(data) > DATAGRAM_BYTES_MAX:
-            # The transport would attribute this error to the next datagram.
+        if not is_destination(batch.to, self._family):
+            counters.no_address += batch.datagrams
+        elif len(batch.data) > DATAGRAM_BYTES_MAX:
             counters.oversize += 1
-        elif self._write_paused and self._is_blocked():
-            counters.blocked += 1
-        elif not self._transport.is_closing():
-            self._transport.sendto(data, target)
-            counters.sent += 1
-            counters.calls += 1
-            # If the transport is paused, the datagram went into its unbounded queue.
-            self._write_paused = not self._writable.is_set()
-            while not self._errors.empty():
-                self._errors.get_nowait()
-                counters.errors_out += 1
+        elif self._retry is None:
+            self._send_now(batch)
+        elif not self._backlog.put(batch):
+            counters.blocked += batch.datagrams
 
-    def _send_batch(self, batch: GsoBatch) -> None:
+    def _send_now(self, batch: GsoBatch) -> None:
         """Send a batch in one system call, or one by one if the kernel cannot segment it."""
         counters = self.counters
-        target = self._target(batch.to)
-        if target is None:
-            counters.no_address += batch.datagrams
-            return
+        target = batch.to.host, batch.to.port
         try:
-            self.sock.sendmsg(
-                [batch.data], [gso_control_message(batch.segment)], socket.MSG_DONTWAIT, target
-            )
+            if batch.segment:
+                self.sock.sendmsg([batch.data], [gso_control_message(batch.segment)], 0, target)
+            else:
+                self.sock.sendto(batch.data, target)
         except BlockingIOError:
-            counters.blocked += batch.datagrams
+            self._retry = self._loop.call_later(_BLOCKED_RETRY_S, self._send_backlog, batch)
         except OSError as error:
-            if error.errno not in GSO_FAILURE_ERRNOS:
+            if batch.segment and error.errno in GSO_FAILURE_ERRNOS:
+                for data in batch.payloads:
+                    self._send(GsoBatch(data, batch.to, 0, 1))
+            else:
                 counters.errors_out += batch.datagrams
-                return
-            self._gso_backoff.start(batch.to)
-            for data in batch.payloads:
-                self._send(data, batch.to)
         else:
             counters.sent += batch.datagrams
             counters.calls += 1
+
+    def _send_backlog(self, blocked: GsoBatch) -> None:
+        self._retry = None
+        self._send_now(blocked)
+        while self._retry is None and (batch := self._backlog.take()) is not None:
+            self._send_now(batch)
+
+    def _count_receive_error(self, _error: Exception) -> None:
+        self.counters.errors_in += 1
 
     def listen(self, receive: Callable[[bytes, Address], None]) -> None:
         """Start passing every received datagram to `receive`."""
@@ -189,6 +194,8 @@ class UdpDatagrams:
         self._receive = None
         if not self._closed:
             self._closed = True
+            if self._retry is not None:
+                self._retry.cancel()
             # The reader task exits when the transport reports that it is closed.
             self._stream.close()
 
@@ -199,32 +206,6 @@ class UdpDatagrams:
         # Both loops close the descriptor in the turn after `close`, or the one after that.
         for _ in range(3):
             await asyncio.sleep(0)
-
-    def _target(self, to: Address) -> tuple[str, int] | None:
-        """Return the socket address for `to`, or None if it is not a valid numeric destination.
-
-        Host names are rejected because the send call would resolve them and block the event loop.
-        The address may come from a peer's message, so it must be validated.
-        """
-        if to in self._targets:
-            return self._targets[to]
-        if len(self._targets) >= _TARGETS_MAX:
-            self._targets.clear()
-        try:
-            valid = ipaddress.ip_address(to.host).version == self._version and 0 < to.port < 65536
-        except ValueError:
-            valid = False
-        target = self._targets[to] = (to.host, to.port) if valid else None
-        return target
-
-    def _is_blocked(self) -> bool:
-        """Return True if the kernel's send buffer is full.
-
-        asyncio-dgram's drain event may never be set: CPython 3.13.0 counts 8 bytes too many for
-        each datagram that was ever queued (gh-135444).
-        """
-        _, writable, _ = unpatched(select, "select")((), (self.sock.fileno(),), (), 0)
-        return not writable
 
     def _bypass_queue(self, ended: asyncio.Future[None]) -> None:
         """Make the transport deliver datagrams directly instead of through the receive queue.
@@ -244,7 +225,7 @@ class UdpDatagrams:
             self.counters.received += 1
             origin = origins.get(sender)
             if origin is None:
-                if len(origins) >= _TARGETS_MAX:
+                if len(origins) >= _ORIGINS_MAX:
                     origins.clear()
                 origin = origins[sender] = Address(*sender[:2])
             receive(data, origin)
@@ -264,9 +245,6 @@ class UdpDatagrams:
                 data, sender = await self._stream.recv()
             except asyncio_dgram.TransportClosed:
                 return
-            except OSError:
-                counters.errors_in += 1
-                continue
             counters.received += 1
             assert isinstance(sender, tuple)
             receive(data, Address(*sender[:2]))

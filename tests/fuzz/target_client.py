@@ -50,6 +50,8 @@ _CLIENT = slice(28, 44)
 class _Datagrams:
     """The client's socket, connected to a correct fake cluster that replies after a delay."""
 
+    segments = False
+
     def __init__(self, loop: VirtualLoop, cluster: FakeCluster) -> None:
         self.address = OWN
         self._loop = loop

@@ -23,6 +23,7 @@ from corfu.health.problems import ProblemCode
 from corfu.health.status import COMMIT_US, ClusterStatus
 from corfu.health.summary import down_chains, is_detached, is_retired, is_up, read_only_chains
 from corfu.link.path_mtu import REDUCED_PATHS_COUNTER
+from corfu.link.path_segmentation import UNSEGMENTED_PATHS_COUNTER
 from corfu.messages import GroupSummary, KeysAre, SlowClient
 from corfu.tools.cli.reports.snapshot_json import DROPPED
 from corfu.tools.cli.reports.status_archive import ArchiveSizes
@@ -56,6 +57,7 @@ _SERVER_METRICS = {
     "reads_queued": ("reads_queued", "Reads that wait for their turn at a server."),
     "read_wait_us": ("read_wait_seconds", "Time for which the next queued read has waited."),
     REDUCED_PATHS_COUNTER: ("reduced_paths", "Peers whose path drops large datagrams."),
+    UNSEGMENTED_PATHS_COUNTER: ("unsegmented_paths", "Peers whose path loses segmented sends."),
     "index_bytes": ("index_bytes", "Size of a unit's index by stream and key on disk."),
     "index_memory_bytes": ("index_memory_bytes", "Memory of a unit's index by stream and key."),
     "offset_index_memory_bytes": ("offset_index_memory_bytes", "Memory of a unit's offset index."),

@@ -116,3 +116,37 @@ def test_raised_paths_return_to_the_default_size_in_a_black_hole(route, keys, na
         assert world.leader.process.core.state.active.epoch == 1
 
     run(steps, route_bytes_max=route, keys=keys, native_share=native_share, replicas=1)
+
+
+@pytest.mark.rule("segmentation-is-probed")
+@pytest.mark.parametrize(("keys", "native_share"), [("on", 1), ("on", 0), ("off", 1)])
+def test_appends_reads_and_pushes_continue_if_segmented_sends_are_lost(keys, native_share):
+    async def steps(world):
+        world.network.path_faults += [
+            PathFault([each.address], is_segmented_only=True) for each in world.units
+        ]
+        writer, reader, follower = [await world.log() for _ in range(3)]
+        following = asyncio.ensure_future(first_records(follower.follow(0), len(RECORDS)))
+        async with asyncio.timeout(4):
+            for record in RECORDS:
+                assert (await reader.read(await writer.append(record))).data == record
+            assert await following == RECORDS
+        assert all(each.process.driver.link.paths.segmentation.suspended for each in world.units)
+        assert world.leader.process.core.state.active.epoch == 1
+
+    run(steps, route_bytes_max=1472, keys=keys, native_share=native_share, replicas=1)
+
+
+@pytest.mark.rule("segmentation-is-probed")
+def test_released_client_answers_the_probes_of_segmented_sends():
+    async def steps(world):
+        position = await (await world.log()).append(RECORDS[0])
+        reader = await connect(world)
+        world.network.path_faults += [
+            PathFault([each.address], is_segmented_only=True, inbound=False) for each in world.units
+        ]
+        async with asyncio.timeout(4):
+            assert await first_records(reader.follow(position.offset), 1) == RECORDS[:1]
+
+    with released_clients():
+        run(steps, route_bytes_max=1472, keys="on", replicas=1, native_share=1)

@@ -32,6 +32,7 @@ class FakeDatagrams:
     datagrams: int = 0
     receive: Callable[[bytes, Address], None] | None = None
     closed: bool = False
+    segments: bool = False
     peer: Link = field(default_factory=lambda: new_link(9))
 
     def send(self, datagrams: Sequence[tuple[bytes, Address]]) -> None:

@@ -72,6 +72,8 @@ class Unit:
 
 
 class Socket:
+    segments = False
+
     def __init__(self, net, address):
         self.net, self.address = net, address
 

@@ -11,8 +11,6 @@ from hypothesis import strategies as st
 from corfu.runtime.segmentation import (
     GSO_BYTES_MAX,
     GSO_DATAGRAMS_MAX,
-    GsoBackoff,
-    GsoBatch,
     gso_batches,
     supports_gso,
 )
@@ -21,27 +19,29 @@ from corfu.types import Address
 A, B = Address("127.0.0.1", 1), Address("127.0.0.1", 2)
 
 
+def shapes(datagrams, suspended=()):
+    batches = gso_batches([(bytes(length), to) for length, to in datagrams], suspended)
+    return [(batch.to, batch.segment, batch.datagrams) for batch in batches]
+
+
 def test_batch_has_equal_lengths_and_may_end_with_a_shorter_datagram() -> None:
-    datagrams = [(b"aaaa", A), (b"bbbb", A), (b"cc", A), (b"dd", A), (b"eeee", B), (b"ffff", A)]
-    assert list(gso_batches(datagrams)) == [
-        GsoBatch(b"aaaabbbbcc", A, 4, 3),
-        GsoBatch(b"dd", A, 0, 1),
-        GsoBatch(b"eeee", B, 0, 1),
-        GsoBatch(b"ffff", A, 0, 1),
-    ]
+    datagrams = [(900, A), (900, A), (2, A), (2, A), (900, B), (900, A)]
+    assert shapes(datagrams) == [(A, 900, 3), (A, 0, 1), (B, 0, 1), (A, 0, 1)]
 
 
 def test_longer_datagram_starts_a_new_batch() -> None:
-    assert list(gso_batches([(b"a", A), (b"bb", A)])) == [
-        GsoBatch(b"a", A, 0, 1),
-        GsoBatch(b"bb", A, 0, 1),
-    ]
+    assert shapes([(600, A), (900, A)]) == [(A, 0, 1)] * 2
+
+
+def test_small_datagrams_and_those_to_a_suspended_peer_are_not_batched() -> None:
+    assert shapes([(512, A)] * 2) == [(A, 0, 1)] * 2
+    assert shapes([(900, A)] * 2 + [(900, B)] * 2, {A}) == [(A, 0, 1), (A, 0, 1), (B, 900, 2)]
 
 
 def test_batch_respects_the_limits_of_one_system_call() -> None:
-    many = list(gso_batches([(b"x", A)] * 150))
+    many = list(gso_batches([(bytes(600), A)] * 150, ()))
     assert [batch.datagrams for batch in many] == [64, 64, 22]
-    large = list(gso_batches([(bytes(30_000), A)] * 5))
+    large = list(gso_batches([(bytes(30_000), A)] * 5, ()))
     assert [len(batch.data) for batch in large] == [60_000, 60_000, 30_000]
 
 
@@ -57,7 +57,7 @@ def test_splitting_the_batches_restores_the_datagrams_in_order(
     datagrams: list[tuple[bytes, Address]],
 ) -> None:
     again: list[tuple[bytes, Address]] = []
-    for batch in gso_batches(datagrams):
+    for batch in gso_batches(datagrams, ()):
         assert len(batch.data) <= max(GSO_BYTES_MAX, 30_000)
         assert batch.datagrams <= GSO_DATAGRAMS_MAX
         step = batch.segment or max(1, len(batch.data))
@@ -92,14 +92,3 @@ def test_gso_is_supported_only_if_the_option_can_be_read_back() -> None:
     assert good.value == 0
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as stream:
         assert not supports_gso(stream)
-
-
-def test_gso_is_retried_after_a_backoff() -> None:
-    backoff = GsoBackoff()
-    assert not backoff.applies(A, 10)
-    backoff.start(A)
-    assert not backoff.applies(B, 10)
-    turns = 0
-    while backoff.applies(A, 10):
-        turns += 1
-    assert turns == 1000

@@ -139,11 +139,10 @@ def test_unsendable_datagrams_are_counted_and_do_not_affect_others(
     run(main())
 
 
-def test_datagram_queued_behind_a_full_buffer_is_not_segmented(
+@pytest.mark.rule("full-buffer-queues")
+def test_datagrams_wait_in_order_behind_a_full_buffer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The segment size of a GSO batch must not apply to a datagram that is still queued."""
-
     class Full(socket.socket):
         full = False
 
@@ -167,7 +166,7 @@ def test_datagram_queued_behind_a_full_buffer_is_not_segmented(
             a.send([(bytes(1000), to)] * 3)
             loop = asyncio.get_running_loop()
             lengths = [len(await loop.sock_recv(peer, 9000)) for _ in range(4)]
-            assert sorted(lengths) == [1000, 1000, 1000, 3000]
+            assert lengths == [3000, 1000, 1000, 1000]
         await closed(a)
 
     with asyncio.Runner() as runner:
@@ -197,6 +196,30 @@ def test_failed_gso_batch_is_sent_one_by_one_and_does_not_affect_other_addresses
         # Only a segmented buffer arrives in one piece.
         assert (b.counters.received, c.counters.received) == (3, 1)
         await closed(a, b, c)
+
+    run(main())
+
+
+@pytest.mark.rule("segmentation-is-probed")
+def test_only_probes_are_segmented_for_a_suspended_peer(run: Run, bind_udp: Bind) -> None:
+    async def main() -> None:
+        a, b = await bind_udp(HOST, 0), await bind_udp(HOST, 0)
+        if not a.segments:
+            pytest.skip("this system has no segmentation offload")
+        inbox, pair = Inbox(b), [bytes(1000)] * 2
+        a.set_segmentation(b.address, False)
+        a.send([(data, b.address) for data in pair])
+        a.send_probes(b.address, pair, b"x")
+        a.set_segmentation(b.address, True)
+        a.send([(data, b.address) for data in pair])
+        for invalid in (Address("localhost", b.address.port), Address(HOST, 70_000)):
+            a.send_probes(invalid, pair, b"x")
+        # A probe that the kernel refuses to segment must be lost.
+        a.sock.setsockopt(socket.SOL_SOCKET, SO_NO_CHECK, 1)
+        a.send_probes(b.address, pair, b"yy")
+        await inbox.wait_for(6)
+        assert [len(data) for data, _ in inbox.received] == [1000, 1000, 2000, 1, 2000, 2]
+        await closed(a, b)
 
     run(main())
 

@@ -108,6 +108,7 @@ class WildcardSocket:
         self.listen = own.listen
         self.close = own.close
         self.has_input = own.has_input
+        self.segments = False
         self.is_port_closed = own.is_port_closed
 
 

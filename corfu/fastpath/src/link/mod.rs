@@ -1,5 +1,6 @@
 //! The network layer: sockets, encryption, frames, fragmentation and message encodings.
 
+pub mod backlog;
 pub mod cipher;
 pub mod control;
 pub mod data_messages;

@@ -4,14 +4,15 @@
 //! ones (UDP_GRO). Each send specifies its own segment length, so the socket has no such state.
 //! Failures are counted, never returned, because the link retransmits what matters.
 
-use std::collections::HashMap;
+use std::collections::HashSet;
 use std::io::{Error, ErrorKind};
 use std::mem;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
-use std::os::fd::RawFd;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
 use bytes::BytesMut;
 
+use crate::link::backlog::BacklogSender;
 use crate::link::datagrams::{Datagrams, GSO_BYTES_MAX, GSO_DATAGRAMS_MAX};
 use crate::link::endpoint::{BUFFER_BYTES, Endpoint};
 
@@ -20,10 +21,12 @@ const DATAGRAM_BYTES_MAX: usize = 65_507;
 /// The most buffers that one system call sends.
 const SEND_BUFFERS_MAX: usize = 64;
 
-/// After segmentation fails for an address, this many datagrams are sent singly before it is tried
-/// again, since the path MTU may grow.
-const UNSEGMENTED_DATAGRAMS: usize = 10_000;
-const UNSEGMENTED_PEERS_MAX: usize = 1024;
+/// Datagrams up to this size cause no probe of their path, so they do not start a segmented buffer.
+const SMALL_BYTES_MAX: usize = 512;
+
+/// A blocked send is repeated after this long. The kernel reports writability only when half of the
+/// buffer is free, which datagrams to an unreachable neighbour can prevent for seconds.
+const BLOCKED_RETRY_MS: libc::c_int = 2;
 
 /// Limits on the buffers and bytes of one `receive`, so that timers and commits are not starved.
 const TURN_BUFFERS: usize = 64;
@@ -57,8 +60,9 @@ pub struct Socket {
     pub counters: Counters,
     /// True if several datagrams may be sent in one system call.
     pub segments: bool,
-    /// Addresses for which segmentation is suspended, with the number of datagrams remaining.
-    unsegmented: HashMap<SocketAddr, usize>,
+    /// The peers for which `corfu/link/path_segmentation.py` has suspended segmentation.
+    pub suspended: HashSet<SocketAddr>,
+    backlog: BacklogSender,
     descriptor: RawFd,
     /// The number of single-datagram receives before the next batched one.
     single_receives: u8,
@@ -69,8 +73,15 @@ pub struct Socket {
 impl Socket {
     /// Wraps an open socket.
     pub fn new(descriptor: RawFd, segments: bool) -> Self {
-        let (counters, unsegmented) = (Counters::default(), HashMap::new());
-        Self { counters, segments, unsegmented, descriptor, single_receives: 0, is_bulk: false }
+        Self {
+            counters: Counters::default(),
+            segments,
+            suspended: HashSet::new(),
+            backlog: BacklogSender::default(),
+            descriptor,
+            single_receives: 0,
+            is_bulk: false,
+        }
     }
 
     /// Receives pending datagrams into an endpoint, up to the limits of one call.
@@ -179,12 +190,15 @@ impl Socket {
         (count, bytes)
     }
 
-    /// Sends datagrams in order, in as few system calls as possible.
+    /// Sends datagrams in order, in as few system calls as possible. It never blocks: what the
+    /// send buffer cannot take is queued.
     pub fn send(&mut self, datagrams: &[Datagrams]) {
         let mut runs = Vec::new();
         let mut rest = datagrams;
         while let Some(first) = rest.first() {
-            let together = self.segments && !self.must_send_singly(first);
+            let together = self.segments
+                && first.size() > SMALL_BYTES_MAX
+                && !self.suspended.contains(&first.to);
             let (now, later) = rest.split_at(if together { run(rest) } else { 1 });
             rest = later;
             if first.size() > DATAGRAM_BYTES_MAX {
@@ -199,27 +213,15 @@ impl Socket {
         self.send_runs(&runs);
     }
 
-    /// Returns true if segmentation is suspended for the datagrams' address, and counts them.
-    fn must_send_singly(&mut self, datagrams: &Datagrams) -> bool {
-        if self.unsegmented.is_empty() {
-            return false;
-        }
-        let Some(left) = self.unsegmented.get_mut(&datagrams.to) else { return false };
-        *left = left.saturating_sub(datagrams.count);
-        if *left == 0 {
-            self.unsegmented.remove(&datagrams.to);
-        }
-        true
-    }
-
     fn send_singly(&mut self, run: &[Datagrams]) {
-        let copies = run.iter().flat_map(Datagrams::split);
-        let singles: Vec<_> = copies.map(|data| Datagrams::new(run[0].to, data)).collect();
-        self.send_runs(&singles.chunks(1).collect::<Vec<_>>());
+        self.send_runs(&singles(run).chunks(1).collect::<Vec<_>>());
     }
 
     fn send_runs(&mut self, mut runs: &[&[Datagrams]]) {
         while let Some(first) = runs.first() {
+            if self.backlog.is_active() {
+                return runs.iter().for_each(|run| self.queue(run));
+            }
             match send_messages(self.descriptor, &runs[..runs.len().min(SEND_BUFFERS_MAX)]) {
                 Ok(sent) => {
                     self.counters.sent += runs[..sent].iter().copied().map(count).sum::<u64>();
@@ -236,17 +238,50 @@ impl Socket {
 
     fn on_send_error(&mut self, run: &[Datagrams], error: &Error) {
         if error.kind() == ErrorKind::WouldBlock {
-            self.counters.blocked += count(run);
+            self.queue(run);
         } else if count(run) > 1 && cannot_segment(error) {
-            if self.unsegmented.len() >= UNSEGMENTED_PEERS_MAX {
-                self.unsegmented.clear();
-            }
-            self.unsegmented.insert(run[0].to, UNSEGMENTED_DATAGRAMS);
             self.send_singly(run);
         } else {
             self.counters.errors_out += count(run);
         }
     }
+
+    fn queue(&mut self, run: &[Datagrams]) {
+        let new_sender = || {
+            // The thread has a descriptor of its own, because it may outlive the caller's.
+            // SAFETY: the descriptor is open while this socket is in use.
+            let own = unsafe { BorrowedFd::borrow_raw(self.descriptor) }.try_clone_to_owned()?;
+            Ok(move |run: &[Datagrams]| send_blocking(&own, run))
+        };
+        if self.backlog.put(run, new_sender) {
+            self.counters.sent += count(run);
+            self.counters.calls += 1;
+        } else {
+            self.counters.blocked += count(run);
+        }
+        self.counters.errors_out += self.backlog.take_errors();
+    }
+}
+
+/// Sends a run as soon as the send buffer has room. Returns the number of datagrams that failed.
+fn send_blocking(socket: &OwnedFd, run: &[Datagrams]) -> u64 {
+    let fd = socket.as_raw_fd();
+    while let Err(error) = send_messages(fd, &[run]) {
+        if count(run) > 1 && cannot_segment(&error) {
+            return singles(run).chunks(1).map(|single| send_blocking(socket, single)).sum();
+        }
+        if error.kind() != ErrorKind::WouldBlock {
+            return count(run);
+        }
+        let mut writable = libc::pollfd { fd, events: libc::POLLOUT, revents: 0 };
+        // SAFETY: the one element outlives the call. The next send reports any error.
+        unsafe { libc::poll(&raw mut writable, 1, BLOCKED_RETRY_MS) };
+    }
+    0
+}
+
+fn singles(run: &[Datagrams]) -> Vec<Datagrams> {
+    run.iter().flat_map(Datagrams::split).map(|data| Datagrams::new(run[0].to, data)).collect()
 }
 
 fn count(run: &[Datagrams]) -> u64 {
@@ -376,7 +411,6 @@ fn raw_address(to: SocketAddr) -> (libc::sockaddr_storage, libc::socklen_t) {
 #[cfg(test)]
 mod tests {
     use std::net::UdpSocket;
-    use std::os::fd::AsRawFd;
 
     use super::*;
     use crate::link::reassembly::Reassembler;
@@ -405,13 +439,13 @@ mod tests {
             let peer = UdpSocket::bind(host).unwrap();
             let (from, to) = (own.local_addr().unwrap(), peer.local_addr().unwrap());
             let mut sender = Socket::new(own.as_raw_fd(), true);
-            sender.send(&[20, 20, 20, 7, 500].map(|length| datagram(to, length)));
+            sender.send(&[600, 600, 600, 7, 900].map(|length| datagram(to, length)));
             assert_eq!(sender.counters.sent, 5);
             let mut endpoint = Endpoint::new(None, 1200, Reassembler::new(1000, 1.0));
             Socket::new(peer.as_raw_fd(), true).receive(&mut endpoint);
             let found: Vec<_> = std::iter::from_fn(|| endpoint.next(None, 0.0)).collect();
             let lengths: Vec<_> = found.iter().map(|rest| rest.frames().len()).collect();
-            assert_eq!(lengths, [20, 20, 20, 7, 500]);
+            assert_eq!(lengths, [600, 600, 600, 7, 900]);
             assert!(found.iter().all(|rest| rest.sender == from));
         }
     }
@@ -431,37 +465,6 @@ mod tests {
         assert_eq!(received(2, 33_000), 2);
         assert_eq!(received(BULK_BUFFERS + 1, 33_000), BULK_BUFFERS);
         assert_eq!(received(30, 10), 31);
-    }
-
-    #[test]
-    fn failed_segmentation_is_suspended_for_that_address() {
-        let [own, peer, other] = [(); 3].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
-        let [to, elsewhere] = [&peer, &other].map(|each| each.local_addr().unwrap());
-        // Without checksums the kernel refuses segmentation (EINVAL).
-        let without_sums = |on: libc::c_int| {
-            // SAFETY: the option value is an integer that outlives the call.
-            let result = unsafe {
-                let (at, length) = ((&raw const on).cast(), size_of::<libc::c_int>() as _);
-                let (level, option) = (libc::SOL_SOCKET, libc::SO_NO_CHECK);
-                libc::setsockopt(own.as_raw_fd(), level, option, at, length)
-            };
-            assert_eq!(result, 0);
-        };
-        let mut sender = Socket::new(own.as_raw_fd(), true);
-        without_sums(1);
-        sender.send(&[20, 20, 20].map(|length| datagram(to, length)));
-        without_sums(0);
-        assert_eq!((sender.counters.sent, sender.counters.calls), (3, 1));
-        assert_eq!(sender.counters.errors_out, 0);
-        let mut calls = |to, count| {
-            let before = sender.counters.calls;
-            sender.send(&vec![datagram(to, 20); count]);
-            sender.counters.calls - before
-        };
-        assert_eq!((calls(elsewhere, 100), calls(to, 100)), (1, 2));
-        // After those datagrams, segmentation is tried again.
-        calls(to, UNSEGMENTED_DATAGRAMS - 100);
-        assert_eq!(calls(to, 100), 1);
     }
 
     #[test]

@@ -652,6 +652,19 @@ impl Socket {
         self.socket.segments
     }
 
+    /// Resumes or suspends segmentation for a peer.
+    fn set_segmentation(&mut self, to: &Bound<'_, PyAny>, is_enabled: bool) -> PyResult<()> {
+        if let Some(to) = address::from_python(to)? {
+            let suspended = &mut self.socket.suspended;
+            if is_enabled {
+                suspended.remove(&to)
+            } else {
+                suspended.insert(to)
+            };
+        }
+        Ok(())
+    }
+
     /// Receives pending datagrams into an endpoint, up to the limits of one call.
     fn receive(&mut self, endpoint: &Bound<'_, Endpoint>) -> PyResult<()> {
         caught(|| self.socket.receive(&mut endpoint.borrow_mut().endpoint))

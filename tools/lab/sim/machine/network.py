@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+from corfu.runtime.segmentation import gso_batches
 from corfu.types import Address
 
 from .cpu import SimCpu
@@ -93,6 +94,7 @@ class PathFault:
         peers: Addresses at the other end, or None for all others, including future clients.
         loss: Probability that a datagram is dropped. The default is a broken link.
         above_bytes: Only larger datagrams are dropped, and their sender gets no error.
+        is_segmented_only: Only segmented sends are dropped, each as a whole.
         outbound: Whether the fault affects what the machine sends.
         inbound: Whether the fault affects what the machine receives.
     """
@@ -103,6 +105,7 @@ class PathFault:
     above_bytes: int = 0
     outbound: bool = True
     inbound: bool = True
+    is_segmented_only: bool = False
 
     def affects(self, source: Address, target: Address) -> bool:
         """Return True if the path from `source` to `target` has this fault."""
@@ -140,6 +143,7 @@ class SimDatagrams:
         "_on_limit",
         "_receive",
         "_sends_left",
+        "_suspended",
         "closed",
         "cpu",
         "paused",
@@ -157,6 +161,7 @@ class SimDatagrams:
         self._context = contextvars.Context()
         self._sends_left: int | None = None
         self._on_limit: Callable[[], None] | None = None
+        self._suspended: set[Address] = set()
         self.cpu: SimCpu | None = None
         """Is charged for what is sent; None if sending takes no time."""
         self.closed = False
@@ -169,6 +174,16 @@ class SimDatagrams:
 
     def send(self, datagrams: Sequence[tuple[bytes, Address]]) -> None:
         """Send each datagram, best effort; a closed endpoint sends nothing."""
+        if self.segments and self._network.path_faults:
+            datagrams = [
+                (data, batch.to)
+                for batch in gso_batches(datagrams, self._suspended)
+                if not (batch.segment and self._network._loses_segments(self._address, batch.to))
+                for data in batch.payloads
+            ]
+        self._transmit(datagrams)
+
+    def _transmit(self, datagrams: Sequence[tuple[bytes, Address]]) -> None:
         if self.closed:
             return
         if self._sends_left is not None:
@@ -186,6 +201,23 @@ class SimDatagrams:
     @property
     def _is_reading(self) -> bool:
         return not (self.paused or (self.cpu is not None and self.cpu.is_busy))
+
+    @property
+    def segments(self) -> bool:
+        """True if the kernel reports path MTUs. Only Linux does either."""
+        return self._network.route_bytes_max > 0
+
+    def set_segmentation(self, to: Address, is_enabled: bool) -> None:
+        """See `Datagrams`."""
+        if is_enabled:
+            self._suspended.discard(to)
+        else:
+            self._suspended.add(to)
+
+    def send_probes(self, to: Address, segments: list[bytes], single: bytes) -> None:
+        """See `Datagrams`."""
+        is_lost = self._network._loses_segments(self._address, to)
+        self._transmit([(data, to) for data in ([single] if is_lost else [*segments, single])])
 
     async def is_port_closed(self, to: Address) -> bool:
         """Return True if `to` can be reached and has no socket, as ICMP would report."""
@@ -475,12 +507,18 @@ class SimNetwork:
     def _is_cut(self, source: Address, target: Address, size: int = 1) -> bool:
         for fault in self.path_faults:
             is_affected = size > fault.above_bytes and fault.affects(source, target)
-            if is_affected and self._rng.random() < fault.loss:
+            if is_affected and not fault.is_segmented_only and self._rng.random() < fault.loss:
                 return True
         isolated = self._isolated
         if isolated and source != target and (source in isolated or target in isolated):
             return True
         return (source, target) in self._blocked
+
+    def _loses_segments(self, source: Address, target: Address) -> bool:
+        faults = (each for each in self.path_faults if each.is_segmented_only)
+        return any(
+            each.affects(source, target) and self._rng.random() < each.loss for each in faults
+        )
 
     def _with_flipped_bit(self, data: bytes) -> bytes:
         damaged = bytearray(data)
