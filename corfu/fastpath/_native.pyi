@@ -135,6 +135,20 @@ class Clock:
     def __call__(self) -> float: ...
 
 @final
+class HeartbeatThread:
+    def __init__(
+        self, cluster: bytes, access: tuple[bytes, bytes, bytes, bytes] | None
+    ) -> None: ...
+    def put(
+        self,
+        heartbeat: tuple[int, RequestId, bytes],
+        delay_s: float,
+        interval_s: float,
+        addresses: list[Address],
+        names: list[Address] | None,
+    ) -> str | None: ...
+
+@final
 class RecordBuffer:
     @property
     def packed(self) -> int: ...

@@ -5,6 +5,7 @@
 //!
 //! - `link`: sockets, encryption, frames and message encodings.
 //! - `client`, `sequencer`, `unit`: the `FastPathHandler` of each kind of process, and its state.
+//! - `heartbeats`: the thread that repeats a group member's heartbeats.
 //! - `entry`, `labels`, `batches`: the formats of entries and of Kafka record batches.
 //! - `compression`, `partial`: their codecs, and entries that are reduced to some records.
 //! - `columns`, `json`: records as Arrow buffers and as JSON text.
@@ -18,6 +19,7 @@ pub mod columns;
 pub mod compression;
 pub mod entry;
 pub mod entry_ids;
+pub mod heartbeats;
 pub mod json;
 pub mod labels;
 pub mod link;

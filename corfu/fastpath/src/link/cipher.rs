@@ -144,7 +144,8 @@ impl Keys {
         self.cluster_keys.iter().find(|(id, _)| name.starts_with(id)).map(|(_, secret)| secret)
     }
 
-    fn random_bytes<const N: usize>(&mut self) -> [u8; N] {
+    /// Returns unpredictable bytes.
+    pub fn random_bytes<const N: usize>(&mut self) -> [u8; N] {
         let mut random = [0; N];
         (self.entropy)(&mut random);
         random

@@ -20,6 +20,7 @@ mod entry_bytes;
 mod fetch;
 mod function_calls;
 mod grants;
+mod heartbeats;
 mod index;
 mod json;
 mod kafka_wire;
@@ -132,6 +133,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<cipher::DatagramCipher>()?;
     module.add_function(wrap_pyfunction!(client::forked, module)?)?;
     module.add_function(wrap_pyfunction!(function_calls::watch_function_calls, module)?)?;
+    module.add_class::<heartbeats::HeartbeatThread>()?;
     module.add_class::<index::OffsetIndex>()?;
     module.add_class::<confirmations::Confirmations>()?;
     module.add_class::<parked::ParkedReads>()?;
