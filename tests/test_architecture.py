@@ -53,6 +53,8 @@ CORE_FREE_OF = {
 SHELLS = (
     "corfu/runtime/",
     "corfu/client/connecting.py",
+    "corfu/client/process_standby.py",
+    "corfu/groups/heartbeat_sender.py",
     "corfu/embedded/opening.py",
     "corfu/api/opening.py",
     "corfu/fastpath/__init__.py",

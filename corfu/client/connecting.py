@@ -21,7 +21,12 @@ from corfu.api.opening import Dictionary, LogOpener, Trace, Tracing, dictionarie
 from corfu.api.retries import LASTING_ERRORS, RETRY_S_MIN, retry
 from corfu.client.appends.fast_path import FastPathBinding
 from corfu.client.cluster import Cluster
-from corfu.client.heartbeat_runner import HeartbeatRunner, HeartbeatStandby, HeartbeatTask
+from corfu.client.heartbeat_runner import (
+    STANDBY_FAILURE_TEXT,
+    HeartbeatRunner,
+    HeartbeatStandby,
+    HeartbeatTask,
+)
 from corfu.client.log_client import LogClient
 from corfu.client.process_info import ProcessInfo
 from corfu.client.settings import ClientSettings
@@ -44,7 +49,7 @@ from corfu.places import checked_timeout
 from corfu.runtime.endpoint import address_map_of, open_client_endpoint
 from corfu.runtime.event_loop import EventLoopCheck, ThreadSafeEvent, until_loop_ends
 from corfu.runtime.key_files import KeyFile, find_key
-from corfu.runtime.loggers import LOG, log_opened
+from corfu.runtime.loggers import LOG, log_opened, warn_always
 from corfu.runtime.program import UnclosedLogGuard, process_id
 from corfu.runtime.shared_loop import Job, SharedLoop
 from corfu.runtime.switch_interval import SWITCH_INTERVAL
@@ -284,7 +289,7 @@ class ThreadHeartbeatRunner(HeartbeatRunner):
     """Runs each member's heartbeats on its own socket, on the process's heartbeat thread.
 
     A record handler that blocks the event loop therefore does not cost the member its slots.
-    Nor does one that holds the GIL, since a child process then repeats the heartbeats.
+    Nor does one that holds the GIL, since a standby then repeats the heartbeats.
     """
 
     def __init__(
@@ -306,11 +311,19 @@ class ThreadHeartbeatRunner(HeartbeatRunner):
         """See `HeartbeatRunner`."""
         return SWITCH_INTERVAL.shortened()
 
-    def new_standby(self, cluster: Cluster) -> HeartbeatStandby:
+    def new_standby(self, cluster: Cluster) -> HeartbeatStandby | None:
         """See `HeartbeatRunner`."""
-        from corfu.client.process_standby import ProcessStandby
+        if (module := native()) is None:
+            from corfu.client.process_standby import ProcessStandby
 
-        return ProcessStandby(cluster, self._route)
+            return ProcessStandby(partial(self._route, cluster))
+        from corfu.client.thread_standby import ThreadStandby
+
+        try:
+            return ThreadStandby(module, cluster, self._key, is_mapped=bool(self._address_map))
+        except OSError as error:
+            warn_always(STANDBY_FAILURE_TEXT, error)
+            return None
 
     async def run(self, heartbeats: HeartbeatTask, cluster: Cluster) -> None:
         """See `HeartbeatRunner`."""

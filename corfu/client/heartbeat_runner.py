@@ -11,6 +11,10 @@ from corfu.messages import GroupHeartbeat
 
 HeartbeatTask = Callable[[Cluster], Coroutine[object, object, None]]
 
+STANDBY_FAILURE_TEXT = (
+    "cannot repeat heartbeats: %s; a handler that holds the GIL for long may lose its jobs or slots"
+)
+
 
 class HeartbeatStandby(Protocol):
     """Repeats one member's heartbeat while its process runs, but its threads cannot get the GIL."""

@@ -1,63 +1,77 @@
-"""The program that repeats the heartbeats of a process whose threads cannot get the GIL.
+"""The process that repeats the heartbeats of a program without the fast path.
 
-`corfu.runtime.standby_watcher` starts it, and decides when each heartbeat is sent.
+`corfu.client.process_standby` starts it, and keeps replacing each member's heartbeat. This process
+sends one only if the program is late with that, although it is neither dead nor stopped.
 """
 
 from __future__ import annotations
 
 import asyncio
-import io
 import pickle
+import subprocess
 import sys
+import time
 from contextlib import suppress
 from functools import partial
 
 from corfu.client.cluster import Cluster
 from corfu.client.connecting import HeartbeatRoute
+from corfu.client.heartbeat_runner import STANDBY_FAILURE_TEXT
+from corfu.client.process_standby import LENGTH_BYTES
 from corfu.errors import CorfuError
 from corfu.groups.heartbeat import repeat_heartbeat
-from corfu.messages import GroupHeartbeat, MemberId
+from corfu.messages import GroupHeartbeat
 from corfu.runtime.loggers import LOG
-from corfu.runtime.standby_watcher import LENGTH_BYTES
-
-_IDLE_S = 60.0
-"""A member's socket is closed after this long without a heartbeat."""
-
-_Heartbeats = asyncio.Queue[GroupHeartbeat]
+from corfu.runtime.portability import is_linux
 
 
-async def _send_each(heartbeats: _Heartbeats, cluster: Cluster) -> None:
-    with suppress(TimeoutError):
-        while True:
-            await repeat_heartbeat(cluster, await asyncio.wait_for(heartbeats.get(), _IDLE_S))
-
-
-async def _connect_and_send(route: HeartbeatRoute, heartbeats: _Heartbeats) -> None:
+def is_running(pid: int) -> bool:
+    """Return False if a process has ended, or is stopped by a signal or a debugger."""
     try:
-        await route.run(partial(_send_each, heartbeats))
-    except CorfuError as error:
-        LOG.warning("cannot repeat the heartbeats of a busy process: %s", error)
+        if is_linux():
+            with open(f"/proc/{pid}/stat", "rb") as file:
+                state = file.read().rpartition(b")")[2]
+        else:
+            command = "/bin/ps", "-o", "state=", "-p", str(pid)
+            state = subprocess.run(command, stdout=subprocess.PIPE, check=False).stdout  # noqa: S603
+    except OSError:
+        return False
+    return state.strip()[:1] not in (b"", b"T", b"t", b"Z", b"X")
 
 
-async def _serve() -> None:
+async def _repeat(
+    program: int, route: HeartbeatRoute, heartbeat: GroupHeartbeat, due: float, interval_s: float
+) -> None:
+    async def send(cluster: Cluster) -> None:
+        while True:
+            if is_running(program):
+                await repeat_heartbeat(cluster, heartbeat)
+            await asyncio.sleep(interval_s)
+
+    await asyncio.sleep(due - time.monotonic())
+    while True:
+        try:
+            await route.run(send)
+        except CorfuError as error:
+            LOG.warning(STANDBY_FAILURE_TEXT, error)
+        await asyncio.sleep(interval_s)
+
+
+async def _serve(program: int) -> None:
     reader = asyncio.StreamReader()
     protocol = partial(asyncio.StreamReaderProtocol, reader)
     await asyncio.get_running_loop().connect_read_pipe(protocol, sys.stdin)
-    members: dict[MemberId, tuple[_Heartbeats, asyncio.Task[None]]] = {}
+    members: dict[int, asyncio.Task[None]] = {}
     with suppress(asyncio.IncompleteReadError):
         while True:
             body = await reader.readexactly(int.from_bytes(await reader.readexactly(LENGTH_BYTES)))
-            parts = io.BytesIO(body)
-            route, heartbeat = pickle.load(parts), pickle.load(parts)  # noqa: S301
-            members = {id_: each for id_, each in members.items() if not each[1].done()}
-            if heartbeat.member not in members:
-                new = _Heartbeats()
-                members[heartbeat.member] = new, asyncio.create_task(_connect_and_send(route, new))
-            # Heartbeats that collect in an outage could later keep a stopped process in its group.
-            if not (waiting := members[heartbeat.member][0]).empty():
-                waiting.get_nowait()
-            waiting.put_nowait(heartbeat)
+            id_, repetition = pickle.loads(body)  # noqa: S301
+            if id_ in members:
+                members.pop(id_).cancel()
+            if repetition is not None:
+                members[id_] = asyncio.create_task(_repeat(program, *repetition))
 
 
-if __name__ == "__main__":
-    asyncio.run(_serve())
+def main(program: int) -> None:
+    """Serve the program with this process id, until it closes the standard input."""
+    asyncio.run(_serve(program))

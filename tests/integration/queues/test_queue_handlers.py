@@ -17,10 +17,9 @@ import pytest
 import corfu
 from corfu.queues import work_queue
 from corfu.runtime.interrupts import observe_stop_signals
-from corfu.runtime.standby_watcher import is_running
 from tests.integration.queues import handler_worker
 from tests.integration.queues.local_runs import append, both_apis, results, run
-from tests.integration.running import eventually
+from tests.integration.running import alive, eventually
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
@@ -363,7 +362,7 @@ def test_process_of_a_frozen_worker_ends_after_its_timeout(tmp_path):
     with started(tmp_path, "sync", [b"sleep"], processes=True, timeout=1) as worker:
         worker.send_signal(signal.SIGSTOP)
         child = int(worker.stdout.readline())
-        eventually(lambda: is_running(child), lambda is_alive: not is_alive)
+        eventually(lambda: alive(child), lambda is_alive: not is_alive)
 
 
 def test_processes_end_with_a_killed_worker(tmp_path):

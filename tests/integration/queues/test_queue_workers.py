@@ -7,18 +7,18 @@ import signal
 import sys
 import time
 from collections import Counter
-from contextlib import asynccontextmanager, suppress
-from pathlib import Path
+from contextlib import asynccontextmanager
 
 import pytest
 
 from corfu import connect
+from corfu.fastpath import native
 from corfu.queues.table import QueueTable
 from corfu.queues.view import QueueView
-from corfu.runtime.standby_watcher import is_running
 from tests.integration.queues import queue_worker
+from tests.integration.queues.senders import sender_processes
 from tests.integration.releases import old_environment
-from tests.integration.running import SMALL_SHAPE, environment, local_cluster, until
+from tests.integration.running import SMALL_SHAPE, alive, environment, local_cluster, until
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
@@ -127,36 +127,27 @@ async def test_blocked_event_loop_holds_back_neither_acks_nor_prefetched_jobs(tm
         assert blocked.returncode is None
 
 
-def standby_processes(pid):
-    """Return the detached standby of a process, and its sender."""
-    for folder in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):
-            if b"standby_watcher.py\0%d\0" % pid in (folder / "cmdline").read_bytes():
-                children = (folder / "task" / folder.name / "children").read_text().split()
-                return [int(each) for each in (folder.name, *children)]
-    return []
-
-
 @pytest.mark.rule("standby-only-repeats")
-async def test_job_that_holds_the_gil_moves_only_once_its_worker_is_stopped(tmp_path):
+@pytest.mark.parametrize("fast_path", ["on", "off"])
+async def test_job_that_holds_the_gil_moves_only_once_its_worker_is_stopped(tmp_path, fast_path):
     async with queue_site(
         tmp_path, "member_dead_s=8", sequencers=3, keys=True, failover=True
     ) as site:
-        variables = {"CORFU_KEY": str(site.servers.key), "CORFU_FAST_PATH": "off"}
+        variables = {"CORFU_KEY": str(site.servers.key), "CORFU_FAST_PATH": fast_path}
         await site.append(["gil 1000"])
         busy = await site.start("loop", **variables)
         await until(site.starts)
         other = await site.start("loop", **variables)
-        await until(lambda: len(standby_processes(busy.pid)) == 2)
+        senders = sender_processes(busy.pid)
+        assert len(senders) == (fast_path == "off" or native() is None)
         leader = site.log.internals.backend.cluster.layout.leader.replica
         site.servers.process("sequencer", leader).signal(signal.SIGKILL)
-        await asyncio.sleep(12)
+        await asyncio.sleep(14)
         assert site.starts() == {0: 1}
         busy.send_signal(signal.SIGSTOP)
         await until(lambda: site.starts([other]))
-        children = standby_processes(busy.pid)
         busy.kill()
-        await until(lambda: not any(map(is_running, children)))
+        await until(lambda: not any(map(alive, senders)))
 
 
 async def test_workers_are_upgraded_and_rolled_back_beside_those_of_the_last_release(tmp_path):

@@ -1,14 +1,11 @@
 """The standby that repeats the heartbeats of a process whose handler holds the GIL."""
 
 import asyncio
-import marshal
-import pickle
 
 import pytest
 
 from corfu.client.heartbeat_runner import HeartbeatRunner
 from corfu.groups.heartbeat import repeat_heartbeat
-from corfu.runtime.standby_watcher import Schedule, framed
 from tests.sim.archive.cluster import archive_test
 from tests.sim.frozen import hold_the_gil
 from tests.sim.queues.workers import with_jobs, worker
@@ -24,7 +21,7 @@ class Machine(HeartbeatRunner):
     def __init__(self, scenario):
         super().__init__(scenario.loop.time)
         self.scenario, self.process = scenario, scenario.loop.group("member")
-        self.schedule, self.repeated = Schedule(), 0
+        self.pending, self.repeated = None, 0
         self.standby = asyncio.create_task(self._repeat())
 
     def start(self, work):
@@ -37,20 +34,19 @@ class Machine(HeartbeatRunner):
         return self
 
     def put(self, heartbeat, delay_s, interval_s):
-        self._feed(1, delay_s, interval_s, pickle.dumps(heartbeat))
+        self.pending = heartbeat, self.now() + delay_s, interval_s
 
     def close(self):
-        self._feed(1, 0, 0, b"")
-
-    def _feed(self, *update):
-        self.schedule.feed(framed(marshal.dumps(update)), self.now())
+        self.pending = None
 
     async def _repeat(self):
         cluster = (await self.scenario.log()).internals.backend.cluster
         while await asyncio.sleep(0.1, True):
-            for body in self.schedule.take_due(self.now()):
+            if self.pending is not None and self.now() >= self.pending[1]:
+                heartbeat, _, interval_s = self.pending
+                self.put(heartbeat, interval_s, interval_s)
                 self.repeated += 1
-                await repeat_heartbeat(cluster, pickle.loads(body))
+                await repeat_heartbeat(cluster, heartbeat)
 
 
 @pytest.mark.parametrize("kind", ["group", "queue"])
@@ -97,5 +93,5 @@ async def test_standby_sends_nothing_for_an_idle_worker_or_in_an_outage(scenario
     for replica in scenario.replicas:
         replica.start()
     await working
-    assert (machine.repeated, machine.schedule.next_due) == (0, None)
+    assert (machine.repeated, machine.pending) == (0, None)
     machine.standby.cancel()
