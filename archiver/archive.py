@@ -163,6 +163,8 @@ class Archive:
         self.is_worker = False
         self.handover = FileHandover(copies, log.endpoint.now, problems.warn)
         self._is_compared = False
+        self._recut_number: float = 0
+        """The manifest with the file that this archiver has cut again; infinite during the cut."""
         self._list_at: float | None = None
         self._last_verification: VerifyArchive | None = None
         follower.load_manifest = copies.follow_manifest
@@ -184,6 +186,18 @@ class Archive:
             return None
         starts = (file.start for file in self._missing_above_trim_mark(view))
         return min(starts, default=view.manifest.end)
+
+    def count_missing(self) -> int:
+        """Return `ArchiverInfo.missing_files`.
+
+        A file that is cut again counts until each peer has reported whether it has its new copy.
+        """
+        copies = self.copies
+        peers = (each for each in self._log.archive.archivers if each.id != copies.own_id)
+        is_unconfirmed = any(each.manifest < self._recut_number for each in peers)
+        if not is_unconfirmed and self._recut_number < math.inf:
+            self._recut_number = 0
+        return max(len(copies.local.missing), int(is_unconfirmed and not copies.is_shared))
 
     def _missing_above_trim_mark(self, view: ArchiveView) -> list[DataFile]:
         start, end, missing = view.status.trim_mark, view.manifest.end, self.copies.local.missing
@@ -386,7 +400,14 @@ class Archive:
             # All archivers lack a placeholder, and one is enough to replace it.
             if name in copies.without_source and (self.is_worker or not is_placeholder(file))
         }
-        if not lost or (offsets := await self._recutter.step(lost)) is None:
+        if not lost:
+            return False
+        self._recut_number = math.inf
+        try:
+            offsets = await self._recutter.step(lost)
+        finally:
+            self._recut_number = copies.local.number
+        if offsets is None:
             return False
         if offsets.start < offsets.end:
             last = offsets.end - 1

@@ -263,7 +263,7 @@ class ArchiverProcess:
         number = missing = stored = 0
         if self.archive is not None:
             local = self.archive.copies.local
-            number, missing, stored = local.number, len(local.missing), local.stored_bytes
+            number, missing, stored = local.number, self.archive.count_missing(), local.stored_bytes
             if self.archive.copies.is_shared and self.archive.complete_until is None:
                 # Files in a shared store count as present until a listing has missed them.
                 number = 0

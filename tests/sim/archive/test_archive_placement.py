@@ -399,12 +399,11 @@ async def test_commit_with_too_few_copies_is_reported_and_not_evicted(
     status = await log.archive.status(scenario.deadline())
     assert copy_counts(shares(scenario)) == {1}
     assert status.trim_mark <= last < status.archived
-    # The worker keeps cutting the file again, and each new one is reported a heartbeat later.
-    problems = []
-    for _ in range(2):
-        problems += texts((await health_of(scenario, log)).problems)
-        await asyncio.sleep(1)
-    assert any("lacks 1 file" in each for each in problems)
+    # The archivers keep cutting the file again, and no new one gets its second copy.
+    for _ in range(20):
+        problems = texts((await health_of(scenario, log)).problems)
+        assert any("lacks 1 file" in each for each in problems)
+        await asyncio.sleep(0.3)
     monkeypatch.undo()
     assert await log.archive.wait_for(lambda s: s.trim_mark > last, scenario.deadline())
     # A file that was cut again may not be deleted yet.
