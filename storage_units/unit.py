@@ -48,6 +48,7 @@ from corfu.messages import (
     GetFeatures,
     GetKeyUses,
     GetLayout,
+    GetLostEnd,
     GetRetained,
     GetTotals,
     Inspect,
@@ -100,7 +101,7 @@ from .handlers.loads import ReadCached, RecordLoader
 from .handlers.notices import NoticeHandler
 from .handlers.predecessor_waits import PredecessorWaits
 from .handlers.reads import FilteredReadHandler, ReadHandler
-from .handlers.retained import report_retained
+from .handlers.retained import report_lost_end, report_retained
 from .handlers.token_queries import TokenQuerier
 from .handlers.totals import report_totals
 from .handlers.writes import WriteHandler
@@ -547,6 +548,7 @@ class StorageUnit:
             FindEmpty: partial(find_empty, self._context),
             Rebuild: self._rebuild,
             GetRetained: partial(report_retained, self._context, self._session),
+            GetLostEnd: partial(report_lost_end, self._context),
             RecoverUnit: self._recovery.recover,
             ReadRun: self._read_run,
             **dict.fromkeys(control, self._handle_control),

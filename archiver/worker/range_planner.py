@@ -7,6 +7,7 @@ import math
 from contextlib import suppress
 
 from corfu.client.log_client import LogClient
+from corfu.client.reads.lost_ranges import lost_until
 from corfu.cluster.layout import Layout, Segment, overlap
 from corfu.formats.entry import ENTRY_HEAD_BYTES
 from corfu.messages import MEASURE_OFFSETS, Measure, Measured
@@ -44,7 +45,11 @@ class RangePlanner:
             count = min(count, limit - self._end, MEASURE_OFFSETS - self._end % MEASURE_OFFSETS)
             end, room = Offset(self._end + count), file_bytes - self._size
             size = await self._size_of(Range(self._end, end))
-            if size > room and count > 1:
+            if not size and count == MEASURE_OFFSETS:
+                # Rule `gaps-are-ranges`.
+                cluster = self._log.internals.backend.cluster
+                self._end = min(limit, max(end, await lost_until(cluster, self._end)))
+            elif size > room and count > 1:
                 count = max(1, int(_FULL_SHARE * count * room / size))
             else:
                 self._end, self._size, count = end, self._size + size, 2 * count

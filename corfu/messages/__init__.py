@@ -12,7 +12,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `findings`: what a replica has found out about the servers.
 - `network`: measurement of the links between servers.
 - `maintenance`: maintenance and clean stops of storage units.
-- `retained`: the entries that a returning unit still has.
+- `retained`: the entries that a returning unit still has, and the ends of lost ranges.
 - `totals`: the number and size of each stream's records on a unit.
 - `paxos`: messages between sequencer replicas.
 - `directory`, `groups`, `gateways`, `keys`: streams and retention, consumer groups, gateway

@@ -1,4 +1,4 @@
-"""Messages about the entries that a unit still has from chains that it has left."""
+"""Messages about the entries that a unit still has from earlier chains, and those that are lost."""
 
 from __future__ import annotations
 
@@ -40,3 +40,17 @@ class Retained(UnitMessage, frozen=True):
     incarnations: tuple[SealedIncarnation, ...]
     stored_until: Offset
     missing_until: Offset
+
+
+@numbered(610, Role.READER)
+class GetLostEnd(UnitMessage, frozen=True):
+    """Client to unit, in any epoch: return the end of the lost range that contains an offset."""
+
+    offset: Offset
+
+
+@numbered(611, reply=True)
+class LostEndIs(UnitMessage, frozen=True):
+    """Reply to `GetLostEnd`. On all chains, the offsets from the given one to `end` are LOST."""
+
+    end: Offset

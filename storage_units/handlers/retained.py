@@ -1,9 +1,9 @@
-"""Handler of GetRetained, which reports from the offset index which offsets are stored."""
+"""Handlers of GetRetained and GetLostEnd, which report the stored and the lost offsets."""
 
 from __future__ import annotations
 
 from corfu.core.effects import Effect, Send
-from corfu.messages import GetRetained, Retained, SealedIncarnation
+from corfu.messages import GetLostEnd, GetRetained, LostEndIs, Retained, SealedIncarnation
 from corfu.storage_units.storage.stream_index import clip
 from corfu.types import OFFSET_MAX, Address, Incarnation, Offset, State
 
@@ -32,6 +32,13 @@ def report_retained(
         Offset(min(stored, end)), Offset(min(missing, end)),
     )  # fmt: skip
     return [Send(sender, reply)]
+
+
+def report_lost_end(
+    context: UnitContext, message: GetLostEnd, sender: Address, _now: float
+) -> list[Effect]:
+    """Handle a GetLostEnd. It needs no epoch, because a lost offset never gets a value."""
+    return [Send(sender, LostEndIs(message.request, context.unit_state.lost_until(message.offset)))]
 
 
 def _examine(context: UnitContext, offsets: range) -> tuple[int, int]:

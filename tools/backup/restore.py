@@ -223,7 +223,7 @@ class Restorer:
         """Format replicas. `archive` is the new `ArchiveConfig.store` and `copies`."""
         plan, layout = self.plan, bootstrap.layout()
         lost, skipped = plan.lost(plan.trim_mark), plan.skipped(self.first_offset)
-        # Readers pass abandoned segments in one step, whereas units list each lost offset.
+        # A rebuild omits abandoned segments, whereas it lists each other lost offset.
         long = (each for each in lost if each.end - each.start >= LONG_LOSS_OFFSETS)
         abandoned = nlargest(_ABANDONED_MAX, long, key=lambda each: each.end - each.start)
         for gap in sorted([*skipped, *abandoned]):

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 
 from corfu.client.journal_usage import JournalUsage
 from corfu.cluster.capacity import JOURNAL_USED_COUNTER
 from corfu.cluster.generations import generation_of
 from corfu.storage_units.settings import UnitSettings
+from corfu.storage_units.storage.index import INDEX_BLOCK_OFFSETS
 from corfu.storage_units.storage.offline import OfflineStore
 from corfu.tools.backup.files import EntryRow
 from corfu.types import OFFSET_MAX, Offset, Range, State, UnitId
@@ -41,6 +43,8 @@ class UnitFolders:
             )
         self.requires_keys = any(folder.requires_keys for folder in folders)
         self._folders = folders
+        self._blocks = sorted({at for each in folders for at in each.store.index.numbers()})
+        """The numbers of the index blocks in which any folder has a value."""
         self._members: dict[UnitId, list[OfflineStore]] = {}
         listed = {(unit.id, unit.incarnation) for unit in layout.units}
         for folder, state in zip(folders, states, strict=True):
@@ -111,11 +115,13 @@ class UnitFolders:
         """Return the end of a range from a LOST offset on, in which no folder can have a value."""
         segment, ends = self.layout.segment_of(offset), [Offset(offset + 1)]
         ends += [state.lost_until(offset) for state in self._with_losses]
-        has_folder = any(map(self._folders_of, segment.chains)) or any(
-            offset < each.final_until for each in self._folders
-        )
-        if not (any(segment.chains) and has_folder):
-            ends.append(segment.end or OFFSET_MAX)
+        if not any(map(self._folders_of, segment.chains)):
+            end, own = segment.end or OFFSET_MAX, offset // INDEX_BLOCK_OFFSETS
+            # A unit that has left these chains may still have some of their values.
+            blocks = self._blocks if any(segment.chains) else []
+            if (at := bisect_left(blocks, own)) < len(blocks):
+                end = min(end, Offset(blocks[at] * INDEX_BLOCK_OFFSETS))
+            ends.append(end)
         return max(ends)
 
     def entry_at(self, offset: Offset) -> bytes | None:
