@@ -263,3 +263,16 @@ def test_nemesis_check_is_strict_whatever_the_file_allows(
     path = _write(tmp_path / "h", HISTORY, final, others)
     assert _run(["check", path], capsys)[0] == 0
     assert _run(["nemesis", "--check", path], capsys)[0] == 1
+
+
+def test_check_of_a_file_without_an_end_fails_at_its_first_line(capsys):
+    status, _, error = _run(["check", "/dev/zero"], capsys)
+    assert (status, "line 1: invalid JSON" in error) == (5, True)
+
+
+def test_long_line_is_read_whole(tmp_path):
+    history = [Append(1.0, 1.5, "c1", ("a" * 200_000,), ((0, 0),)), LATE]
+    (path := tmp_path / "run.jsonl").write_text("\n".join(encode_history(history, None)))
+    recording = Recording()
+    recording.read([path], print)
+    assert recording.history == history

@@ -5,6 +5,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from typing import TextIO
 
 from corfu.tools.cli.common.failure import CommandError, Status
 
@@ -14,6 +15,8 @@ from .options import CheckOptions
 
 PROGRESS_LINES = 20_000
 """Number of lines between progress reports."""
+
+_LINE_START_CHARS = 1 << 16
 
 
 class Recording:
@@ -42,8 +45,8 @@ class Recording:
         self._paths = list(paths)
         for number, path in enumerate(paths):
             try:
-                with path.open() as lines:
-                    self._read_lines(reader, number, lines, progress)
+                with path.open() as file:
+                    self._read_lines(reader, number, _lines_of(file), progress)
                 self.final = reader.final() if number == len(paths) - 1 else None
             except (HistoryFormatError, UnicodeDecodeError) as error:
                 raise CommandError(f"{path}: {error}", Status.LOCAL) from error
@@ -78,6 +81,13 @@ class Recording:
                 self._line.append(number)
             if number % PROGRESS_LINES == 0:
                 progress(len(reader.history))
+
+
+def _lines_of(file: TextIO) -> Iterator[str]:
+    """Yield a file's lines. A long one that is no JSON object is cut, because it may never end."""
+    while line := file.readline(_LINE_START_CHARS):
+        is_partial = not line.endswith("\n") and line.lstrip().startswith("{")
+        yield line + file.readline() if is_partial else line
 
 
 def write_recording(
