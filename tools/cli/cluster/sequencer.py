@@ -23,7 +23,6 @@ from corfu.tools.cli.common.common_options import (
     CommonOptions,
     common_options,
     dry_run_option,
-    request_deadline,
 )
 from corfu.tools.cli.common.connections import cluster_health, transfer_leader
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -223,7 +222,7 @@ async def enable_features(log: LogClient) -> int:
     # Imported late because it is slow to load, and `corfu --help` loads this module.
     from corfu.gateway.kafka.broker.upgrade import raise_level
 
-    directory, deadline = log.directory, request_deadline(log)
+    directory, deadline = log.directory, log.internals.deadline(None)
     query = GetDirectory(log.endpoint.new_request())
     replica = await directory.expect(DirectoryIs, query, deadline, "get the leader's version")
     # Replicas are upgraded before gateways, so an old one is reported first.
@@ -234,7 +233,7 @@ async def enable_features(log: LogClient) -> int:
         if old := [name_in_label(e) for e in labels if level_in_label(e) < LATEST_LEVEL]:
             names = " and ".join([f"the Kafka gateway {escape_name(each)}" for each in old])
             raise CommandError(f"first upgrade {names}", Status.NO)
-    version = await directory.enable_features(request_deadline(log))
+    version = await directory.enable_features(log.internals.deadline(None))
     if version >= NEWEST_VERSION:
         await raise_level(log)
     return version

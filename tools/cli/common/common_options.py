@@ -66,11 +66,6 @@ class CommonOptions:
         click.echo(json.dumps(result) if self.as_json else text)
 
 
-def request_deadline(log: LogClient) -> float:
-    """Return the deadline of a request that starts now, by the command's `--timeout`."""
-    return log.endpoint.now() + log.settings.timeout_s
-
-
 def common_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add `--cluster`, `--key`, `--timeout` and `-o`, passed as `opts: CommonOptions`.
 

@@ -9,7 +9,7 @@ import click
 from corfu.client.log_client import LogClient
 from corfu.keys import Role
 from corfu.messages import DirectoryIs, ReserveServerIds
-from corfu.tools.cli.common.common_options import CommonOptions, common_options, request_deadline
+from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.options import require_role
 from corfu.types import ReplicaId, UnitId
 
@@ -37,7 +37,9 @@ def reserve(opts: CommonOptions, servers: tuple[str, ...]) -> None:
 
     async def send(log: LogClient) -> None:
         message = ReserveServerIds(log.endpoint.new_request(), replicas, units)
-        await log.directory.expect(DirectoryIs, message, request_deadline(log), "reserve the ids")
+        await log.directory.expect(
+            DirectoryIs, message, log.internals.deadline(None), "reserve the ids"
+        )
 
     opts.run(send)
     text = f"reserved {', '.join(servers)}"

@@ -17,7 +17,7 @@ from corfu.gateway.kafka.state.listeners import LISTENERS_MAX, default_listener_
 from corfu.keys import Role
 from corfu.messages import KeyHash
 from corfu.tools.cli.common.arguments import TIME
-from corfu.tools.cli.common.common_options import CommonOptions, common_options, request_deadline
+from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.extras import require_packages
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -256,7 +256,9 @@ def upgrade(opts: CommonOptions) -> None:
 
     async def run(log: LogClient) -> tuple[int | None, int | None]:
         before = await raise_level(log)
-        return before, gateway_level((await log.directory.cells(request_deadline(log))).values())
+        return before, gateway_level(
+            (await log.directory.cells(log.internals.deadline(None))).values()
+        )
 
     before, level = opts.run(run)
     if opts.as_json:

@@ -13,7 +13,6 @@ from corfu.keys import Role
 from corfu.tools.cli.common.common_options import (
     CommonOptions,
     common_options,
-    request_deadline,
     yes_option,
 )
 from corfu.tools.cli.common.options import require_role
@@ -60,7 +59,7 @@ def release(opts: CommonOptions) -> None:
 
 async def _release(log: LogClient) -> int | None:
     """Release the holds. Return the number of running gateways; None if none has ever run."""
-    deadline = request_deadline(log)
+    deadline = log.internals.deadline(None)
     if not await log.directory.has_gateways(deadline):
         return None
     running = len(await live_gateways(log, deadline))

@@ -26,7 +26,6 @@ from corfu.tools.cli.common.common_options import (
     CommonOptions,
     common_options,
     repairing,
-    request_deadline,
     yes_option,
 )
 from corfu.tools.cli.common.options import require_role, warn
@@ -147,7 +146,7 @@ def on(
     if not opts.dry_run:
         opts.run(lambda log: apply_plan(log, plan, opts.timeout))
     if copies and not opts.dry_run:
-        opts.run(lambda log: log.archive.choose_copies(copies, request_deadline(log)))
+        opts.run(lambda log: log.archive.choose_copies(copies, log.internals.deadline(None)))
     if plan.new_move:
         if not opts.dry_run:
             _wait_for_move(plan.new_move, opts)
@@ -253,4 +252,4 @@ async def _run(log: LogClient, purge: str | None, wiped: tuple[str, ...]) -> Arc
     if purge is not None:
         await warn_of_skipped_archivers(log, wiped)
         await warn_of_backup(log)
-    return await log.archive.status(request_deadline(log))
+    return await log.archive.status(log.internals.deadline(None))

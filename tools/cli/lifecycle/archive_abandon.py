@@ -20,7 +20,6 @@ from corfu.tools.cli.common.common_options import (
     CommonOptions,
     common_options,
     repairing,
-    request_deadline,
 )
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import require_role, warn
@@ -59,7 +58,7 @@ def abandon(name: str, opts: CommonOptions) -> None:
     require_role(Role.ADMIN, "abandoning a file")
 
     async def apply(log: LogClient) -> None:
-        await log.archive.abandon(name, request_deadline(log))
+        await log.archive.abandon(name, log.internals.deadline(None))
         with command_waiter(log) as waiter, unfinished("the request is stored"):
             wait = DeletionWait(log.connection, waiter)
             while name in (await log.archive.status(waiter.request_deadline())).abandoned:
@@ -91,7 +90,7 @@ async def _find_lost_file(log: LogClient, name: str) -> DataFile | StoredFile | 
 
     Returns None if the file is the manifest itself, or one of its pages.
     """
-    status = await log.archive.status(request_deadline(log))
+    status = await log.archive.status(log.internals.deadline(None))
     if not (archivers := [each.address for each in log.archive.archivers]):
         raise CommandError(NO_ARCHIVER, Status.UNAVAILABLE)
     try:
@@ -126,7 +125,7 @@ async def _find_lost_file(log: LogClient, name: str) -> DataFile | StoredFile | 
             "was abandoned",
             Status.NO,
         )
-    for warning in await absent_folder_warnings(log, request_deadline(log)):
+    for warning in await absent_folder_warnings(log, log.internals.deadline(None)):
         warn(warning)
     return file
 

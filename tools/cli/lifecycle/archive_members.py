@@ -28,7 +28,6 @@ from corfu.text.escaping import escape_name
 from corfu.tools.cli.common.common_options import (
     CommonOptions,
     common_options,
-    request_deadline,
     yes_option,
 )
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -79,7 +78,7 @@ def rebalance(copies: int | None, opts: CommonOptions) -> None:
         confirm_or_fail(question, "the archive is unchanged")
     opts.run(lambda log: start_placement(log, opts.timeout, copies))
     if copies:
-        opts.run(lambda log: log.archive.choose_copies(copies, request_deadline(log)))
+        opts.run(lambda log: log.archive.choose_copies(copies, log.internals.deadline(None)))
     with _progress() as show:
         new = opts.run(lambda log: wait_until_placed(log, opts.timeout, show))
     if new.owner_count < new.copies:
@@ -129,7 +128,9 @@ def retire(
         return
     former: list[Address] = []
     if not undo:
-        former = opts.run(lambda log: former_members(log, reply, addresses, request_deadline(log)))
+        former = opts.run(
+            lambda log: former_members(log, reply, addresses, log.internals.deadline(None))
+        )
     members = [each for each in addresses if each not in former]
     new = with_retired(reply, members, force=force, undo=undo)
     owners = f"{new.owner_count} of {counted(len(new.active), 'archiver')}"
@@ -145,7 +146,9 @@ def retire(
         if opts.must_confirm and new.owner_count < new.copies:
             confirm_or_fail(f"Keep each file on only {owners}?", "nothing was retired")
         if former:
-            opts.run(lambda log: log.archive.declare_wiped((), former, request_deadline(log)))
+            opts.run(
+                lambda log: log.archive.declare_wiped((), former, log.internals.deadline(None))
+            )
         if no_wait:
             opts.run(lambda log: set_retiring(log, members, opts.timeout, force=force))
             warn(f"the files of {names} are not deleted yet: repeat this without --no-wait")
@@ -157,7 +160,7 @@ def retire(
                     log, members, opts.timeout, force=force, on_progress=show
                 )
             )
-        after = opts.run(lambda log: log.archive.report_members(request_deadline(log)))
+        after = opts.run(lambda log: log.archive.report_members(log.internals.deadline(None)))
         for warning in unconfirmed_warnings(after, addresses):
             warn(warning)
         opts.report(report | {"retired": True}, f"{names} can be stopped: each file is on {owners}")
@@ -189,7 +192,7 @@ async def _members(log: LogClient, opts: CommonOptions) -> ArchiveIs | None:
     """Return the archive's state with its members; None if the archivers store no files."""
     if not await stores_files(log, opts.timeout):
         return None
-    return await log.archive.report_members(request_deadline(log))
+    return await log.archive.report_members(log.internals.deadline(None))
 
 
 @contextmanager

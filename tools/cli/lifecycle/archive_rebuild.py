@@ -20,7 +20,6 @@ from corfu.tools.cli.common.common_options import (
     CommonOptions,
     common_options,
     repairing,
-    request_deadline,
 )
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import own_key, require_role, warn
@@ -75,7 +74,7 @@ def rebuild_archive(opts: CommonOptions, url: str | None, *, assumes_complete: b
             plan = await ManifestRebuild(log, backup, progress).plan(
                 assumes_complete=assumes_complete
             )
-        absent = await absent_folder_warnings(log, request_deadline(log))
+        absent = await absent_folder_warnings(log, log.internals.deadline(None))
         return plan, await _names(log, plan), absent
 
     async def apply(log: LogClient) -> None:
@@ -126,7 +125,7 @@ async def backup_source(store: ArchiveStore, cluster: str) -> Source:
 
 
 async def _names(log: LogClient, plan: RebuildPlan) -> list[str]:
-    backend, deadline = log.internals.backend, request_deadline(log)
+    backend, deadline = log.internals.backend, log.internals.deadline(None)
     names = await backend.list_streams(deadline)
     names |= {each.id: each.name for each in await log.guarded.list_all(deadline)}
     return [names.get(stream, f"stream {stream}") for stream in plan.revived]

@@ -13,7 +13,6 @@ from corfu.client.log_client import LogClient
 from corfu.messages import CountsAre, GetCounts
 from corfu.ports import UnansweredError
 from corfu.text.escaping import escape_name
-from corfu.tools.cli.common.common_options import request_deadline
 from corfu.tools.cli.common.options import warn
 from corfu.tools.cli.common.progress import progress_line
 from corfu.types import Address
@@ -33,7 +32,7 @@ def command_waiter(log: LogClient) -> Iterator[Waiter]:
     with progress_line() as show:
         yield Waiter(
             log.endpoint.now,
-            request_deadline(log),
+            log.internals.deadline(None),
             renews=True,
             show=lambda text: show(escape_name(text)),
             warn=lambda text: warn(escape_name(text)),
@@ -42,7 +41,7 @@ def command_waiter(log: LogClient) -> Iterator[Waiter]:
 
 async def warn_of_skipped_archivers(log: LogClient, wiped: Collection[str]) -> list[str]:
     """Name and return the removed archivers that a purge has not asked, except those in `wiped`."""
-    removed = map(str, await log.archive.removed_archivers(request_deadline(log)))
+    removed = map(str, await log.archive.removed_archivers(log.internals.deadline(None)))
     if skipped := [each for each in removed if each not in wiped]:
         warn(
             f"the purge did not reach the disks of these removed archivers: {', '.join(skipped)}. "

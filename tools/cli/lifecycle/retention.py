@@ -19,7 +19,6 @@ from corfu.tools.cli.common.arguments import SIZE, TIME
 from corfu.tools.cli.common.common_options import (
     CommonOptions,
     common_options,
-    request_deadline,
     yes_option,
 )
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -267,15 +266,15 @@ async def _measure(log: LogClient, trial: Retention | None) -> _TrimPlan | LogPl
     """Return the effect of the current retention or of `trial`."""
     # Start with a request that any leader answers at once, so that a later timeout can only
     # come from measuring the units.
-    await log.directory.retention(request_deadline(log))
-    holds = await read_trim_holds(log, request_deadline(log))
+    await log.directory.retention(log.internals.deadline(None))
+    holds = await read_trim_holds(log, log.internals.deadline(None))
     refusal = None if trial is None else holds.topics.refusal(trial)
     if refusal and not await log.archive.has_policies():
         raise corfu.UsageError(refusal)
     if await log.archive.is_on():
         return await plan_log(log, trial)
     try:
-        plan = await log.directory.retention(request_deadline(log), trial, measure=True)
+        plan = await log.directory.retention(log.internals.deadline(None), trial, measure=True)
     except UnavailableError as error:
         timeout_s = log.settings.timeout_s
         why = f"the log was not measured in {timeout_s:g} s: the leader continues, so try again"
@@ -289,7 +288,9 @@ def _change(wanted: Retention, opts: CommonOptions) -> None:
         _report(wanted, opts)
         return
     time_s, size_bytes = wanted.time_s, wanted.size_bytes
-    opts.run(lambda log: log.directory.set_retention(time_s, size_bytes, request_deadline(log)))
+    opts.run(
+        lambda log: log.directory.set_retention(time_s, size_bytes, log.internals.deadline(None))
+    )
     opts.report(
         {"time_s": time_s or None, "bytes": size_bytes or None},
         f"the log keeps {retention_text(time_s, size_bytes)}",

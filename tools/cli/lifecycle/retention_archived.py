@@ -33,7 +33,7 @@ from corfu.messages import (
 )
 from corfu.text.commands import command_text
 from corfu.text.display import retention_text, size_text
-from corfu.tools.cli.common.common_options import CommonOptions, request_deadline
+from corfu.tools.cli.common.common_options import CommonOptions
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.common.tables import counted
@@ -120,8 +120,8 @@ async def plan_stream(
     """Measure what a stream would delete with this owner and policy."""
     new = replace(old, owner=owner, policy=policy)
     size = StreamBytes.of(await measure(log, new), old.stream)
-    retention = (await log.directory.retention(request_deadline(log))).retention
-    status = await log.archive.planned_status(request_deadline(log))
+    retention = (await log.directory.retention(log.internals.deadline(None))).retention
+    status = await log.archive.planned_status(log.internals.deadline(None))
     kept_for = await _reader_notes(log, name, old.stream) if policy.deletes_finished else []
     if size.due:
         kept_for += await hold_notes(log, status.archived, old.stream, CONSUMER_KINDS)
@@ -132,7 +132,9 @@ async def _reader_notes(log: LogClient, name: str, stream: StreamId) -> list[str
     """Describe how far the readers without a hold have got."""
     checkpoints = CheckpointReader(log, log.internals.backend.codec, partial(click.echo, err=True))
     message = GetAges(log.endpoint.new_request())
-    ages = await log.directory.expect(AgesAre, message, request_deadline(log), "read the ages")
+    ages = await log.directory.expect(
+        AgesAre, message, log.internals.deadline(None), "read the ages"
+    )
     progress = await ProgressReader(log, checkpoints).read({name: stream}, ages)
     lowest = {each.reader: each.offset for each in sorted(progress, reverse=True)}
     return [f"finished records from offset {at:,} on are kept for {e}" for e, at in lowest.items()]
@@ -143,11 +145,11 @@ async def apply_stream_plan(log: LogClient, plan: StreamPlan) -> None:
     if plan.status.config.is_idle:
         if (plan.new.owner, plan.new.policy) == (plan.old.owner, plan.old.policy):
             return
-        await log.archive.activate(request_deadline(log))
+        await log.archive.activate(log.internals.deadline(None))
         # Activation gives tables their policies.
         plan = dataclasses.replace(plan, old=await read_state(log, plan.name))
     await apply_policy(
-        log.archive, plan.old, plan.new.owner, plan.new.policy, request_deadline(log)
+        log.archive, plan.old, plan.new.owner, plan.new.policy, log.internals.deadline(None)
     )
 
 
@@ -167,7 +169,9 @@ async def _without_own_policy(
     policy = (await topic_policies(log)).get(name, StreamPolicy())
     if policy != StreamPolicy():
         return PolicyOwner.UNADOPTED, policy
-    stream = await StreamRegistry(log, Interface.NATIVE).ownership(name, request_deadline(log))
+    stream = await StreamRegistry(log, Interface.NATIVE).ownership(
+        name, log.internals.deadline(None)
+    )
     is_of_gateway = stream.owner in (Interface.KINESIS, Interface.PULSAR)
     return PolicyOwner.GATEWAY if is_of_gateway else PolicyOwner.NOBODY, policy
 
@@ -287,10 +291,10 @@ class LogPlan:
 
 async def plan_log(log: LogClient, trial: Retention | None) -> LogPlan:
     """Measure what the log's retention, or else `trial`, deletes from the archive."""
-    report = await log.directory.retention(request_deadline(log), trial)
+    report = await log.directory.retention(log.internals.deadline(None), trial)
     if trial is not None and trial.trims:
         await warn_of_few_copies(log)
-    holds = await read_trim_holds(log, request_deadline(log))
+    holds = await read_trim_holds(log, log.internals.deadline(None))
     states, usage = await read_states(log), await measure(log, retention=trial)
     own = {
         stream
@@ -302,6 +306,6 @@ async def plan_log(log: LogClient, trial: Retention | None) -> LogPlan:
         # Unadopted configs delete nothing by themselves, so the log's retention covers them.
         covered = [each for each in usage.streams if each.stream not in own]
         size = StreamBytes(sum(e.kept_bytes for e in covered), sum(e.due_bytes for e in covered))
-    status = await log.archive.status(request_deadline(log))
+    status = await log.archive.status(log.internals.deadline(None))
     held = await hold_notes(log, status.archived, kinds=CONSUMER_KINDS) if size.due else []
     return LogPlan(report, size, len(own), holds.descriptions(report.retention) + held, status)

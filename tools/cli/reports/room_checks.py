@@ -23,7 +23,6 @@ from corfu.cluster.capacity import (
 from corfu.errors import CorfuError
 from corfu.ports import UnansweredError, ask_counters
 from corfu.text.display import size_text
-from corfu.tools.cli.common.common_options import request_deadline
 from corfu.tools.cli.common.options import warn
 from corfu.types import Offset
 
@@ -63,7 +62,7 @@ async def check_deletion_room(log: LogClient) -> None:
 
 
 async def _missing_for_deletion(log: LogClient) -> AsyncIterator[tuple[str, int]]:
-    report = await log.archive.report(request_deadline(log))
+    report = await log.archive.report(log.internals.deadline(None))
     if report.status is not None and report.status.config.store:
         return
     if not report.archivers:
@@ -81,14 +80,14 @@ async def _missing_for_deletion(log: LogClient) -> AsyncIterator[tuple[str, int]
 
 async def _room_in_units(log: LogClient) -> int | None:
     """Return the bytes that the chains can still take; None if the leader does not know yet."""
-    deadline = request_deadline(log)
+    deadline = log.internals.deadline(None)
     room = await log.archive.leader_counter(ROOM_COUNTER, deadline)
     return room if room or await log.archive.leader_counter(COPY_SPACE_COUNTER, deadline) else None
 
 
 async def _record_bytes(log: LogClient, streams: Sequence[str], start: Offset) -> int:
     """Estimate the size of the values from `start` on, in some streams or else in the whole log."""
-    deadline = request_deadline(log)
+    deadline = log.internals.deadline(None)
     first, tail = await log.internals.backend.edges(deadline)
     ids = {await log.directory.find_stream(name, deadline) for name in streams}
 

@@ -13,7 +13,6 @@ from corfu.formats.archive_results import ArchiveUsage
 from corfu.health.archive import few_copies
 from corfu.messages import PolicyOwner, Retention, StreamPolicy, StreamState
 from corfu.text.display import retention_text, size_text
-from corfu.tools.cli.common.common_options import request_deadline
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import warn
 from corfu.types import StreamId
@@ -61,22 +60,22 @@ def policy_json(state: StreamState) -> dict[str, object]:
 
 async def read_states(log: LogClient) -> dict[StreamId, StreamState]:
     """Return the states of the streams that were ever changed. The archive must be on."""
-    states, _ = await log.archive.states(request_deadline(log))
+    states, _ = await log.archive.states(log.internals.deadline(None))
     return {state.stream: state for state in states}
 
 
 async def read_state(log: LogClient, name: str) -> StreamState:
     """Return a stream's state. Raises UsageError if the archive is off, or the name is unknown."""
-    return await log.deleter.read_state(name, request_deadline(log))
+    return await log.deleter.read_state(name, log.internals.deadline(None))
 
 
 async def warn_of_few_copies(log: LogClient) -> None:
     """Warn before a command that makes the units evict records to too few archivers."""
-    required = await log.archive.required_copies(request_deadline(log))
+    required = await log.archive.required_copies(log.internals.deadline(None))
     if required < 2 or not log.archive.archivers:
         return
-    config = (await log.archive.planned_status(request_deadline(log))).config
-    placement = (await log.archive.report_members(request_deadline(log))).members.placement
+    config = (await log.archive.planned_status(log.internals.deadline(None))).config
+    placement = (await log.archive.report_members(log.internals.deadline(None))).members.placement
     # An archiver that is only restarting still counts.
     running = max(config.copies, len(log.archive.archivers))
     if not config.store and (count := len(placement.active) if placement else running) < required:
@@ -95,11 +94,11 @@ async def measure(
     An idle archive knows no sizes either, but needs no warning.
     """
     try:
-        report = await log.archive.report(request_deadline(log))
+        report = await log.archive.report(log.internals.deadline(None))
         if report.status is None:
             return None
         if report.archivers:
-            return await log.archive.usage(request_deadline(log), trial, retention)
+            return await log.archive.usage(log.internals.deadline(None), trial, retention)
         why = NO_ARCHIVER
     except UnavailableError as error:
         why = str(error)
@@ -134,7 +133,7 @@ class StreamBytes(NamedTuple):
 async def topic_policies(log: LogClient) -> dict[str, StreamPolicy]:
     """Return the policy that the configs of each Kafka topic describe. No gateway needs to run."""
     # There is no limit before the first gateway, or after `corfu gateway release`.
-    if (await read_trim_holds(log, request_deadline(log))).limit is None:
+    if (await read_trim_holds(log, log.internals.deadline(None))).limit is None:
         return {}
     # Imported late because they are slow to load, and `corfu --help` loads this module.
     from corfu.gateway.core.tasks import run_until_first

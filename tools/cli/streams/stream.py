@@ -20,7 +20,7 @@ from corfu.stream_records import StreamRecord
 from corfu.text.display import duration_text, exact_time_text, retention_text, size_text
 from corfu.text.escaping import escape_name
 from corfu.text.position_json import position_fields
-from corfu.tools.cli.common.common_options import CommonOptions, common_options, request_deadline
+from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.options import warn
 from corfu.tools.cli.common.progress import progress_bars
@@ -80,7 +80,7 @@ def create(names: tuple[str, ...], opts: CommonOptions) -> None:
 
 async def _create(log: LogClient, names: Sequence[str]) -> list[dict[str, object]]:
     before = set(await log.streams())
-    deadline = request_deadline(log)
+    deadline = log.internals.deadline(None)
     ids = await log.directory.stream_ids(names, deadline, create=True)
     return [
         {"name": name, "id": id_, "created": name not in before}
@@ -223,7 +223,7 @@ async def _show(
     log: LogClient, name: str, *, count: bool
 ) -> tuple[dict[str, Any], StreamState | None]:
     """Return what `-o json` prints, and the stream's state if the archive is on."""
-    deadline = request_deadline(log)
+    deadline = log.internals.deadline(None)
     (id_,) = await log.directory.stream_ids([name], deadline, create=False)
     kept = await log.directory.retention(deadline)
     state = await read_state(log, name) if await log.archive.is_on() else None

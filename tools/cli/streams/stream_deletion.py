@@ -19,7 +19,6 @@ from corfu.tools.cli.common.common_options import (
     CommonOptions,
     change_options,
     repairing,
-    request_deadline,
 )
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import require_role, warn
@@ -116,7 +115,7 @@ def _delete(name: str, offset: Offset | None, opts: CommonOptions, *, force: boo
 async def _plan(log: LogClient, name: str, offset: Offset | None, *, force: bool) -> Deletion:
     """Plan a trim at `offset`, or the stream's deletion if that is None."""
     await check_deletion_room(log)
-    deadline = request_deadline(log)
+    deadline = log.internals.deadline(None)
     end = await log.internals.trim_end(LATEST if offset is None else offset, deadline)
     return await log.deleter.plan_deletion(name, end, deadline, hides=offset is None, force=force)
 
@@ -126,7 +125,7 @@ async def _describe(log: LogClient, plan: Deletion) -> tuple[Offset, int | None,
     for warning in await deletion_warnings(log, plan.name, plan.start, hides=plan.hides):
         warn(warning)
     await warn_of_few_copies(log)
-    status = await log.archive.planned_status(request_deadline(log))
+    status = await log.archive.planned_status(log.internals.deadline(None))
     before = max(plan.state.start, status.log_start)
     # Without a policy, the measurement counts only what this deletion removes.
     start = max(before, plan.start)

@@ -14,7 +14,7 @@ from corfu.errors import ConflictError, MissingCodecError
 from corfu.keys import Role
 from corfu.messages import ERASURES_MAX, GuardedKind
 from corfu.text.display import counted
-from corfu.tools.cli.common.common_options import CommonOptions, change_options, request_deadline
+from corfu.tools.cli.common.common_options import CommonOptions, change_options
 from corfu.tools.cli.common.options import require_role, warn
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.completion import complete_stream
@@ -60,7 +60,7 @@ def erase(
         return await _count_present(log, checked_name(name), encoded), await warn_of_backup(log)
 
     async def apply(log: LogClient) -> tuple[Offset, list[str]]:
-        stream = await log.deleter.prepare_erasure(name, request_deadline(log))
+        stream = await log.deleter.prepare_erasure(name, log.internals.deadline(None))
         ends = await _ends(log, name, encoded)
         with command_waiter(log) as waiter:
             client = ErasureClient(log.archive, waiter)
