@@ -46,6 +46,10 @@ class UsageError(CorfuError):
     """
 
 
+class HasReadersError(UsageError):
+    """A stream or a table cannot be deleted, because a group or a queue reads it."""
+
+
 class AccessError(UsageError):
     """The access key is missing, unknown or revoked, or its role does not allow the call."""
 

@@ -14,6 +14,7 @@ from corfu.errors import (
     AccessError,
     AppendError,
     CorfuError,
+    HasReadersError,
     LimitError,
     NotAppendedError,
     NotMarkedError,
@@ -104,6 +105,7 @@ _UNCODED: dict[str, type[CorfuError]] = {
     r"\S+ is a plain stream\b.*": NameTakenError,
     rf".* {NOT_MARKED}: .*": NotMarkedError,
     rf"{HELD_BACK} .*": TrimLimitError,
+    r"the (group|queue) \S+ reads the (stream|table): .*": HasReadersError,
 }
 """Patterns of the refusals that released clients recognize by their text, which cannot change."""
 

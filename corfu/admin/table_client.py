@@ -9,7 +9,7 @@ from corfu.admin.group_client import GroupClient, expected
 from corfu.admin.waiting import DeletionWait, Waiter, unfinished
 from corfu.client.directory.client import nearest
 from corfu.client.log_client import LogClient
-from corfu.errors import UnavailableError, UsageError
+from corfu.errors import HasReadersError, UnavailableError
 from corfu.messages import (
     GroupDone,
     GroupRefusal,
@@ -58,7 +58,7 @@ async def plan_drop(log: LogClient, name: str, *, force: bool) -> TableDrop:
     await check_not_mirrored(log.internals, name, "table", log.internals.deadline(None))
     readers = tuple(each for each in await GroupClient(log).all() if name in each.streams)
     if readers and not force:
-        raise UsageError(f"{reader_refusal(readers[0].name, 'table')}, or pass --force")
+        raise HasReadersError(f"{reader_refusal(readers[0].name, 'table')}, or pass --force")
     return TableDrop(table, readers)
 
 
@@ -77,16 +77,22 @@ async def apply_drop(log: LogClient, plan: TableDrop, waiter: Waiter) -> None:
     if log.archive.cluster.has_previous_leader:
         raise UnavailableError("a forced drop needs a leader of release 0.7: upgrade it")
     with unfinished("the table's readers may have been stopped or deleted, so repeat the drop"):
-        await _release(log, table, waiter)
+        await _release(log, plan, waiter)
         await drop_table(log.internals, table, waiter.request_deadline())
 
 
-async def _release(log: LogClient, table: GuardedInfo, waiter: Waiter) -> None:
+async def _release(log: LogClient, plan: TableDrop, waiter: Waiter) -> None:
+    kept = tuple(each.group for each in plan.readers if len(each.streams) > 1)
+    deleted = tuple(each.group for each in plan.readers if len(each.streams) == 1)
     wait = DeletionWait(log.archive.cluster, waiter)
     refused_at = log.endpoint.now() + _REFUSALS_S
     while True:
-        message = ReleaseTable(log.endpoint.new_request(), table.id)
+        message = ReleaseTable(log.endpoint.new_request(), plan.table.id, kept, deleted)
         reply = await log.directory.ask(message, waiter.request_deadline(), "stop the readers")
+        if isinstance(reply, GroupRefused) and reply.reason is GroupRefusal.OTHER_STREAMS:
+            raise PlanOutdatedError(
+                f"{reply.detail}, so the table was not dropped: run the command again"
+            )
         if not (isinstance(reply, GroupRefused) and reply.reason is GroupRefusal.HAS_MEMBERS):
             expected(reply, GroupDone)
             waiter.on_progress()

@@ -25,7 +25,7 @@ from corfu.embedded.journal_writer import ENTRY_BYTES_TARGET, JournalWriter
 from corfu.embedded.reader import LocalReader
 from corfu.embedded.row_reader import RowReader
 from corfu.embedded.stream_changes import StreamChanges
-from corfu.errors import UnavailableError, UnwrittenError, UsageError
+from corfu.errors import HasReadersError, UnavailableError, UnwrittenError
 from corfu.formats.conditions import Condition, RowHashes
 from corfu.formats.filters import Filter
 from corfu.formats.labels import NewRecord
@@ -157,7 +157,7 @@ class LocalBackend(Backend):
     async def drop_table(self, table: GuardedInfo, marker: Offset | None, deadline: float) -> None:
         """See `Backend`."""
         if (group := self.coordinator.reader_of(table.name)) is not None:
-            raise UsageError(reader_refusal(group, "table"))
+            raise HasReadersError(reader_refusal(group, "table"))
         if marker is None:
             return
         try:

@@ -18,7 +18,7 @@ from corfu.embedded.journal_writer import JournalWriter
 from corfu.embedded.manifest import LocalManifest, PendingErasure, key_digest
 from corfu.embedded.row_reader import RowReader
 from corfu.embedded.rows import stream_sizes
-from corfu.errors import TrimHeldError, UsageError
+from corfu.errors import HasReadersError, TrimHeldError, UsageError
 from corfu.formats.filters import Filter
 from corfu.formats.labels import NO_STREAM
 from corfu.formats.record_keys import key_hash
@@ -94,7 +94,7 @@ class StreamChanges:
         if self._is_table(stream):
             raise UsageError(_IS_TABLE)
         if group is not None:
-            raise UsageError(reader_refusal(group, "stream"))
+            raise HasReadersError(reader_refusal(group, "stream"))
 
         def edit(manifest: LocalManifest) -> None:
             manifest.raise_starts([stream], tail)

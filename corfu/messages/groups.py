@@ -414,10 +414,18 @@ class HoldLetters(GroupMessage, frozen=True):
 class ReleaseTable(GroupMessage, frozen=True):
     """Client to leader: stop the members of the groups that read a table, and remove that input.
 
-    The reply is `GroupDone`, or HAS_MEMBERS until they have left. The client then repeats it.
+    The reply is `GroupDone`, or HAS_MEMBERS until they have left. The client then repeats it. It is
+    OTHER_STREAMS if the table's readers are not as planned.
+
+    Attributes:
+        table: The table's id.
+        kept: The planned readers that have other streams.
+        deleted: The planned readers that have none, and are therefore deleted.
     """
 
     table: StreamId
+    kept: tuple[GroupId, ...]
+    deleted: tuple[GroupId, ...]
 
 
 ANNOUNCES_PURGES_COUNTER = "announces_purges"

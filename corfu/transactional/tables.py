@@ -98,6 +98,7 @@ class Table:
         backend, deadline = self._log.backend, self._log.deadline(timeout, writes=True)
         await backend.refresh_guarded((self._name,), deadline)
         if (table := await find_table(backend, self._name, deadline)) is not None:
+            await check_not_mirrored(self._log, self._name, "table", deadline)
             await drop_table(self._log, table, deadline)
 
     @overload
@@ -422,9 +423,8 @@ async def delete_for_erasure(
 
 
 async def drop_table(log: LogInternals, table: GuardedInfo, deadline: float) -> None:
-    """Drop exactly this table, and no later one of its name. See `Table.drop`."""
+    """Drop exactly this table, and no later one of its name. First call `check_not_mirrored`."""
     backend, name = log.backend, table.name
-    await check_not_mirrored(log, name, "table", deadline)
     await backend.drop_table(table, None, deadline)
     while backend.guarded.get(name) == table:
         # Rule `marker-before-drop`. This table may be what has filled the cluster.

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from corfu.messages import (
     ChangeGroupInputs,
     GroupHeartbeat,
+    GroupId,
     GroupRefusal,
     GuardedInfo,
     OpenGroup,
@@ -24,30 +27,30 @@ class ClosedTables:
 
     def __init__(self, core: HandlerContext) -> None:
         self._core = core
-        self._until: dict[GuardedInfo, float] = {}
+        self._closed: dict[GuardedInfo, tuple[Container[GroupId], float]] = {}
 
-    def close(self, table: GuardedInfo, now: float) -> None:
-        """Close a table for `CLOSED_S`."""
-        self._until[table] = now + CLOSED_S
+    def close(self, table: GuardedInfo, groups: Container[GroupId], now: float) -> None:
+        """For `CLOSED_S`, refuse a table's new readers, and the members of these groups."""
+        self._closed[table] = groups, now + CLOSED_S
 
     def refusal(self, message: GroupChange, now: float) -> Refusal | None:
         """Return the refusal of a request that would let a group read a closed table."""
-        for table, until in tuple(self._until.items()):
+        for table, (groups, until) in tuple(self._closed.items()):
             if now >= until or guarded_by_id(self._core.directory, table.id) is None:
-                del self._until[table]
-            elif self._reads(message, table):
+                del self._closed[table]
+            elif self._reads(message, table, groups):
                 text = (
                     f"group {message.name!r} reads the table {table.name}, which is being dropped"
                 )
                 return GroupRefusal.MALFORMED, text
         return None
 
-    def _reads(self, message: GroupChange, table: GuardedInfo) -> bool:
+    def _reads(self, message: GroupChange, table: GuardedInfo, groups: Container[GroupId]) -> bool:
         match message:
             case OpenGroup(streams=names):
                 return table.name in names
             case ChangeGroupInputs(change=change):
                 return table.name in change.streams
             case GroupHeartbeat():
-                _, streams = find_group(self._core.directory, message.name) or (None, ())
-                return table.id in streams
+                id_, streams = find_group(self._core.directory, message.name) or (None, ())
+                return table.id in streams and id_ in groups

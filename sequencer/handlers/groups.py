@@ -72,7 +72,6 @@ from corfu.sequencer.state.groups import (
     refusal_of,
 )
 from corfu.sequencer.state.guarded_rows import all_guarded, guarded_by_id, readable_id
-from corfu.sequencer.state.policies import streams_of_groups
 from corfu.types import Address, Offset, Position, StreamId
 
 from .closed_tables import ClosedTables
@@ -349,9 +348,9 @@ class ConsumerGroupHandler:
     async def _release_table(self, message: ReleaseTable) -> Message:
         directory = self._core.directory
         while (table := guarded_by_id(directory, message.table)) is not None:
-            self._closed.close(table, self._leader.now)
-            name = streams_of_groups(directory).get(table.id)
-            if name is None or (group := self.sessions(name)) is None:
+            names = self._planned_readers(message)
+            self._closed.close(table, {*message.kept, *message.deleted}, self._leader.now)
+            if not names or (group := self.sessions(name := min(names))) is None:
                 break
             if group.targets or group.has_owners:
                 raise _GroupRefusedError(GroupRefusal.HAS_MEMBERS, f"group {name} has members")
@@ -368,6 +367,19 @@ class ConsumerGroupHandler:
                 await self._decide(ChangeInputs(name, group.id, inputs.streams, change, start))
             self._coordinator.group(group.id)  # evicts the outdated view
         return GroupDone(message.request, GroupId(0))
+
+    def _planned_readers(self, message: ReleaseTable) -> list[str]:
+        """Return the names of a table's readers, or refuse if one differs from the plan."""
+        directory, names = self._core.directory, []
+        kept, deleted = set(message.kept), set(message.deleted)
+        for name in consumer_groups(directory):
+            id_, streams = find_group(directory, name) or (None, ())
+            if message.table in streams:
+                if id_ not in (deleted if len(streams) == 1 else kept):
+                    text = f"group {name} was created or has changed its streams meanwhile"
+                    raise _GroupRefusedError(GroupRefusal.OTHER_STREAMS, text)
+                names.append(name)
+        return names
 
     # Reports for operators.
 

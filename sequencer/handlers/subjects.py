@@ -11,6 +11,7 @@ from corfu.messages import (
     MarkGateway,
     Message,
     MoveArchive,
+    ReleaseTable,
     RemoveGroup,
     RequireKeys,
     ResetGroup,
@@ -60,6 +61,8 @@ def _subjects(message: Message, directory: Directory) -> Iterable[str]:
             return [] if is_same else [f"the retention of stream {change.stream}"]
         case ResetGroup(name=name) | RemoveGroup(name=name):
             return [f"the group {name}"]
+        case ReleaseTable(table=table):
+            return [f"the readers of stream {table}"]
         case CreateKey(label=label) | RevokeKey(label=label) | MarkGateway(label=label):
             return [f"the key {label.partition('@')[0]}"]
         case RequireKeys():

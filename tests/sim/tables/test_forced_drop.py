@@ -3,13 +3,19 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 import corfu
+from corfu.admin import table_client
 from corfu.admin.table_client import apply_drop, plan_drop
 from corfu.admin.waiting import Waiter
+from corfu.admin_changes import change_of
 from corfu.errors import UnavailableError
+from corfu.messages import AdminChange, ReleaseTable
 from corfu.queues import stream_change
 from corfu.refusals import PlanOutdatedError
+from corfu.tools.cli.common.failure import Status, status_of
+from corfu.transactional import tables
 from corfu.transactional.tables import drop_table
 from tests.sim.archive.cluster import archive_test
 
@@ -137,3 +143,72 @@ async def test_queue_that_is_dropped_only_in_part_has_an_unknown_outcome(scenari
     seen = []
     await consume(log.queue("g", streams=["clicks"], idle_timeout=3), seen)
     assert seen == [b"first"]
+
+
+@pytest.mark.parametrize("change", ["created", "created again", "other stream removed"])
+@archive_test()
+async def test_forced_drop_spares_a_group_that_differs_from_its_plan(scenario, change):
+    log, task = await reader(scenario, "group", ["clicks", "users"])
+    planned, seen = await plan_drop(log, "users", force=True), []
+    task.cancel()
+    await asyncio.sleep(15)
+    if change == "created again":
+        await log.drop_group("g")
+    name = "new" if change == "created" else "g"
+    streams = ["users"] if change == "other stream removed" else ["clicks", "users"]
+    task = asyncio.create_task(consume(log.group(name, streams=streams, start=0), seen))
+    await asyncio.sleep(10)
+    with pytest.raises(PlanOutdatedError, match=f"group {name} was created or has changed"):
+        await apply_drop(log, planned, Waiter(log.endpoint.now, scenario.deadline()))
+    await log.table("users").put("bob", "later")
+    await asyncio.sleep(10)
+    assert (task.done(), seen[-1]) == (False, b"later")
+    task.cancel()
+
+
+@archive_test()
+async def test_late_requests_of_an_abandoned_drop_stop_no_new_group(scenario, monkeypatch):
+    log, task = await reader(scenario, "group", ["users"])
+    cluster, sent = log.archive.cluster, []
+    ask = cluster._find_and_ask
+    monkeypatch.setattr(cluster, "_find_and_ask", lambda m, *rest: sent.append(m) or ask(m, *rest))
+    with pytest.raises(UnavailableError):
+        await drop(log, force=True, timeout_s=2)
+    with pytest.raises(corfu.UsageError):
+        await task
+    await asyncio.sleep(20)
+    task = asyncio.create_task(consume(log.group("new", streams=["users"]), []))
+    await asyncio.sleep(5)
+    duplicate = next(each for each in sent if isinstance(each, AdminChange))
+    release = change_of(duplicate)
+    assert isinstance(release, ReleaseTable)
+    delayed = replace(release, request=log.endpoint.new_request())
+    for message in (duplicate, delayed):
+        await ask(message, scenario.deadline(), "repeat", None, None)
+        await asyncio.sleep(10)
+    assert not task.done()
+    assert len((await plan_drop(log, "users", force=True)).readers) == 2
+    task.cancel()
+
+
+@archive_test()
+async def test_drop_that_is_refused_for_readers_has_the_exit_status_of_a_refusal(scenario):
+    await scenario.archive_on()
+    log, task = await reader(scenario, "group", ["clicks", "users"])
+    for call in (drop(log, force=False), log.table("users").drop(), log.stream("clicks").delete()):
+        with pytest.raises(corfu.UsageError, match="the group g reads the") as error:
+            await call
+        assert status_of(error.value) is Status.NO
+    task.cancel()
+
+
+@archive_test()
+async def test_each_drop_checks_once_for_a_mirror(scenario, monkeypatch):
+    log, checked, check = await scenario.log(), [], tables.check_not_mirrored
+    for module in tables, table_client:
+        monkeypatch.setattr(module, "check_not_mirrored", lambda *a: checked.append(a) or check(*a))
+    for call in (drop(log, force=False), log.table("users").drop()):
+        await log.table("users").put("ada", "row")
+        checked.clear()
+        await call
+        assert len(checked) == 1

@@ -13,6 +13,7 @@ from corfu.errors import (
     ConflictError,
     CorfuError,
     CorruptionError,
+    HasReadersError,
     PortableError,
     UnavailableError,
     UsageError,
@@ -79,6 +80,8 @@ def text_of(error: CorfuError | OSError) -> str:
 def status_of(error: CorfuError | OSError) -> Status:
     """Return the exit status for `error`."""
     match error:
+        case HasReadersError():
+            return Status.NO
         case UsageError():
             return Status.USAGE
         case AppendUnknownError() | ConflictError():
