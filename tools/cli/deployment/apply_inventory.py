@@ -15,6 +15,9 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from corfu.errors import UsageError
+from corfu.sequencer.state.model import decode_bootstrap
+
 from .apply_status import ClusterStatus, Member
 from .deploy_plan import ArchiveDefaults
 
@@ -102,6 +105,7 @@ class Inventory(Struct, frozen=True):
     Attributes:
         last_ids: The highest id that each role has used.
         fixed: The settings of the cluster file that can no longer be changed.
+        plan_digest: The `ClusterPlan.digest` of the cluster file that was last applied.
     """
 
     bootstrap: str
@@ -111,7 +115,21 @@ class Inventory(Struct, frozen=True):
     defaults: ArchiveDefaults | None = None
     fixed: dict[str, object] = {}
     console_token: str = ""
+    plan_digest: str = ""
     version: int = INVENTORY_VERSION
+
+    @property
+    def cluster(self) -> str:
+        """The cluster string of the generated files."""
+        return max(each.cluster for each in self.servers)
+
+    def check_cluster(self, status: ClusterStatus) -> None:
+        """Raise UsageError if a status is that of another cluster."""
+        if status.cluster_id != (own := decode_bootstrap(self.bootstrap).cluster.hex()):
+            raise UsageError(
+                f"the folder belongs to cluster {own}, but cluster {status.cluster_id} runs at its "
+                "addresses: give that cluster's folder with --folder"
+            )
 
     def next_id(self, role: str) -> int:
         """Return the lowest id above all that a role has used."""

@@ -13,7 +13,6 @@ from corfu.errors import UsageError
 from corfu.health.gateways import SAME_LISTENERS_REMEDY
 from corfu.health.summary import percent
 from corfu.messages import LAST_ID_COUNTERS
-from corfu.sequencer.state.model import decode_bootstrap
 from corfu.text.display import duration_text
 from corfu.tools.cli.common.failure import CommandError, Status
 
@@ -53,6 +52,8 @@ class Deployment(Platform, Protocol):
     """The servers that the plan gives a new cluster."""
     name: str
     """The value of `--platform`."""
+    applied: Inventory | None
+    """The inventory from which `install` generates the files with another image."""
 
     @property
     def restarted_roles(self) -> Sequence[str]:
@@ -134,7 +135,9 @@ class Applier:
             )
         if inventory.version < INVENTORY_VERSION:
             deployment.check_older_files(self.inventory)
-        self.inventory = replace(self.inventory, fixed=fixed, version=INVENTORY_VERSION)
+        self.inventory = replace(
+            self.inventory, fixed=fixed, plan_digest=plan.digest, version=INVENTORY_VERSION
+        )
 
     def steps(self) -> list[Step]:
         """Return the predicted remaining steps."""
@@ -182,7 +185,7 @@ class Applier:
             self.status = rolling.wait(self._query)
             if self.inventory != before:
                 self._save(self.inventory)
-        self._deployment.write(self.inventory, max(each.cluster for each in self.inventory.servers))
+        self._deployment.write(self.inventory, self.inventory.cluster)
         wait_for_services(rolling)
         if exposures := rolling.exposures():
             text = f"the file is applied, but the cluster is degraded: {exposures[0]}"
@@ -268,12 +271,7 @@ class Applier:
 
     def _query(self) -> ClusterStatus:
         status = self._rolling.query(ClusterStatus, "status")
-        own = decode_bootstrap(self.inventory.bootstrap).cluster.hex()
-        if status.cluster_id != own:
-            raise UsageError(
-                f"the folder belongs to cluster {own}, but cluster {status.cluster_id} runs at its "
-                "addresses: give that cluster's folder with --folder"
-            )
+        self.inventory.check_cluster(status)
         servers = with_joined(self.inventory.servers, status)
         self.inventory = replace(self.inventory, servers=servers)
         # A joining replica may be the only member by the next query.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from functools import partial
+from hashlib import sha256
 from pathlib import Path
 from secrets import token_urlsafe
 from typing import TypeVar
@@ -26,7 +27,7 @@ from .deploy_archive import with_defaults, with_new_defaults
 from .deploy_format import write_atomically
 from .deploy_plan import ArchiveDefaults, parse_plan
 from .deploy_restore import RestoreSource, with_restore
-from .deploy_toml import FILE_BYTES_MAX, PlanError, decode_text, line_of
+from .deploy_toml import FILE_BYTES_MAX, PlanError, decode_text, line_of, load_toml
 from .older_files import OVERWRITTEN
 from .platform_compose import Compose
 from .platform_kubernetes import Kubernetes
@@ -64,6 +65,8 @@ def open_deployment(file: Path, how: str, folder: Path, access: Access | None) -
     try:
         text = decode_text(read_small_file(file, FILE_BYTES_MAX))
         plan = parse_plan(text, defaults or with_new_defaults)
+        settings = json.dumps(load_toml(text) | {"image": ""}, sort_keys=True)
+        plan = replace(plan, digest=sha256(settings.encode()).hexdigest()[:16])
         return PLATFORMS[how](plan, folder, access or Access())
     except OSError as error:
         raise CommandError(f"{file}: {error.strerror}", Status.LOCAL) from error
@@ -102,6 +105,7 @@ def create_deployment(
         defaults=plan.defaults,
         fixed=deployment.fixed_settings(),
         console_token=token_urlsafe(24),
+        plan_digest=plan.digest,
     )
     inventory = deployment.with_first_servers(inventory)
     services = dict.fromkeys(filter(None, (service_of(plan, each) for each in inventory.servers)))

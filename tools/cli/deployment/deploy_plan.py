@@ -162,6 +162,7 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         ipv6: Whether the servers use IPv6. None means yes if a host is an IPv6 address.
         archive: Whether the machines with units run archivers. None leaves that to `defaults`.
         defaults: Not part of the file. None for a deployment that an older release has created.
+        digest: Not part of the file. It identifies the file's settings, except for `image`.
     """
 
     machines: dict[str, Machine]
@@ -195,6 +196,7 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     min_copies: int | None = None
     archive: bool | None = None
     defaults: ArchiveDefaults | None = None
+    digest: str = ""
 
     @property
     def places_archivers(self) -> bool:

@@ -9,18 +9,24 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
+from itertools import pairwise
+from typing import Any
+
+import yaml
 
 from corfu.errors import UsageError
 
 from .apply_assignment import option_value, options_text
-from .apply_inventory import Server
+from .apply_inventory import Inventory, Server
 from .rolling_restart import ROLES, SERVERS
-from .yaml_files import Document
+from .yaml_files import Document, load_documents
 
 OVERWRITTEN = "corfu deploy apply overwrites this file"
 """A part of each generated file's header, which older files lack."""
 
 _LISTED_MAX = 30
+
+_OWN_PROGRAM = re.compile(r"corfu(-sequencer|-storage)?")
 
 _NOT_EDITS = (
     # Upgrades and changes of the cluster set these.
@@ -120,3 +126,43 @@ def _settings(value: object, path: str) -> Iterator[str]:
             yield from _settings(each, f"{path}.{each['name']}" if is_named else path)
     else:
         yield f"{path} = {value}"
+
+
+def inventory_for(text: str, name: str, applied: Inventory | None) -> Inventory | None:
+    """Return the inventory from which a file is generated again; None if it needs `with_image`."""
+    if OVERWRITTEN not in text:
+        return None
+    if applied is None:
+        raise UsageError(
+            f"{name} is generated from servers.json, which is missing or outdated: give the "
+            "deployment's folder with --folder"
+        )
+    return applied
+
+
+def with_image(text: str, image: str, name: str) -> str:
+    """Return an older or hand-written file with another image. Added containers keep theirs.
+
+    Nothing else changes, because the file may have edits, and release 0.6 must be able to return.
+    """
+    if not (old := set(_own_images(load_documents(text, name)))):
+        raise UsageError(f"{name} has no container that runs corfu: change the image yourself")
+    events: list[Any] = list(yaml.parse(text))
+    for key, value in reversed(list(pairwise(events))):
+        if getattr(key, "value", None) == "image" and getattr(value, "value", None) in old:
+            anchor = f"&{value.anchor} " if value.anchor else ""
+            before, after = text[: value.start_mark.index], text[value.end_mark.index :]
+            text = f'{before}{anchor}"{image}"{after}'
+    if set(_own_images(load_documents(text, name))) != {image}:
+        raise UsageError(f"{name} names the image indirectly: change it yourself")
+    return text
+
+
+def _own_images(value: object) -> Iterator[str]:
+    """Yield the image of each container whose command is a program of this package."""
+    if isinstance(value, dict):
+        if "image" in value and _OWN_PROGRAM.fullmatch(str((value.get("command") or [""])[0])):
+            yield value["image"]
+        value = list(value.values())
+    for each in value if isinstance(value, list) else ():
+        yield from _own_images(each)

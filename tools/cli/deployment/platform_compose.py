@@ -8,6 +8,8 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from corfu.errors import UsageError
 from corfu.tools.cli.local.formatting import CLUSTER_KEY_FILE
 
@@ -22,11 +24,11 @@ from .deploy_machines import (
 )
 from .deploy_plan import ClusterPlan
 from .deploy_restore import RestoreSource
-from .older_files import OVERWRITTEN, compose_servers, refuse_edits
+from .older_files import OVERWRITTEN, compose_servers, inventory_for, refuse_edits, with_image
 from .platform_machines import REMOTE_FOLDER, Machines
 from .programs import Access
 from .rolling_restart import ROLES, SERVERS, Service
-from .yaml_files import Document, load_documents, with_image, yaml_text
+from .yaml_files import Document, load_documents, yaml_text
 
 _FILE, _OVERRIDE_FILE = "compose.yaml", "compose.override.yaml"
 _HEADER = f"""\
@@ -251,12 +253,17 @@ class Compose(Machines):
         fetch = 'docker image inspect "$0" > /dev/null 2>&1 || docker pull --quiet "$0"'
         for host in self._projects:
             self._run(host, f"get the image {release}", "sh", "-c", fetch, release)
-        texts = {}
+        self.plan, files = replace(self.plan, image=release), {}
         for host in self._projects:
-            path = self._files(host)[0]
-            texts[host] = with_image(self._read(host, path), release, f"{path} on {host}")
-        for host, text in texts.items():
-            self._upload(host, self._machine_folder(host), {self._file_name(host): text})
+            path, own = self._files(host)[0], self._file_name(host)
+            text, name = self._read(host, path), f"{path} on {host}"
+            if inventory := inventory_for(text, name, self.applied):
+                files[host] = {own: self._files_of(host, inventory, inventory.cluster)[own]}
+                self._write_local(host, files[host])
+            else:
+                files[host] = {own: with_image(text, release, name)}
+        for host, each in files.items():
+            self._upload(host, self._machine_folder(host), each)
 
     def restart(self, service: Service) -> None:
         """Replace a container, which also applies the changes to its Compose files."""

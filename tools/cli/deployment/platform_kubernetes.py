@@ -48,10 +48,10 @@ from .deploy_kubernetes import (
 from .deploy_plan import ClusterPlan
 from .deploy_restore import RestoreSource
 from .kubernetes_manifests import Manifests, kind_of
-from .older_files import OVERWRITTEN, kubernetes_servers, refuse_edits
+from .older_files import OVERWRITTEN, inventory_for, kubernetes_servers, refuse_edits, with_image
 from .programs import Access, checked, run_program
 from .rolling_restart import ROLES, SERVERS, Output, Service
-from .yaml_files import Document, load_documents, with_image, yaml_text
+from .yaml_files import Document, load_documents, yaml_text
 
 _HEADER = f"""\
 # For Kubernetes 1.32 or newer. {OVERWRITTEN}, so put your changes
@@ -75,6 +75,7 @@ class Kubernetes:
         self.cluster = ""
         """The replicas that `corfu` connects to. The default is the cluster string of its pod."""
         self._name, self._file, self._limit_s = folder.name, folder / self.marker, access.limit_s
+        self.applied: Inventory | None = None
         self._image: str | None = None
         self._workloads: dict[str, Document] = {}
 
@@ -286,11 +287,13 @@ class Kubernetes:
 
     def install(self, release: str) -> None:
         """Set the image in the manifests, and in the workloads that this does not restart."""
-        self._image = release
-        if (file := self._file).exists():
-            write_atomically(file, with_image(file.read_text(), release, str(file)))
-        else:
+        self._image, self.plan = release, replace(self.plan, image=release)
+        if not (file := self._file).exists():
             warn(f"{file} does not exist: name {release} in your copy of it")
+        elif inventory := inventory_for(text := file.read_text(), str(file), self.applied):
+            self.write(inventory, inventory.cluster)
+        else:
+            write_atomically(file, with_image(text, release, str(file)))
         for reference, workload in self._workloads.items():
             change = {"template": {"spec": self._image_patch(workload)}}
             if self._role(workload) in SERVERS:

@@ -77,6 +77,7 @@ class Machines(abc.ABC):
         self._secrets: dict[str, dict[str, str]] = {}
         """The keys and certificates that each host lacks. They are held only in memory."""
         self._unreachable: set[str] = set()
+        self.applied: Inventory | None = None
 
     @abc.abstractmethod
     def services(self) -> list[Service]:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from corfu.errors import UsageError
 from corfu.keys import Role
 from corfu.tools.cli.common.arguments import ParsedType, wait_option
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -18,7 +19,9 @@ from corfu.tools.cli.common.options import key_option, output_option, require_ro
 from corfu.tools.cli.common.runner import exit_on_sigterm
 from corfu.tools.cli.common.tables import counted
 
-from .deploy_file import PLATFORMS, open_deployment, platform_option
+from .apply_inventory import INVENTORY_VERSION
+from .apply_status import ClusterStatus
+from .deploy_file import PLATFORMS, open_deployment, platform_option, read_inventory
 from .deploy_settings import IMAGE_PATTERN
 from .platform_systemd import parse_wheel
 from .programs import Access
@@ -106,7 +109,7 @@ failed. To roll back, give it the previous wheel or image. Run only one at a tim
     "--folder",
     type=click.Path(file_okay=False, path_type=Path),
     metavar="DIR",
-    help="Use the Kubernetes cluster that deploy init wrote into this folder.  "
+    help="Use the deployment that deploy init wrote into this folder.  "
     "[default: FILE without its extension]",
 )
 @wait_option("30m", "Stop if a server or the cluster takes longer than this to recover.")
@@ -140,6 +143,15 @@ def restart(
     rolling = rolling_restart(platform, wait_s, ignore)
     with exit_on_sigterm():
         services = rolling.plan(skip, wheel or image)
+        stored = read_inventory(folder) if image else None
+        if stored is not None and stored.version == INVENTORY_VERSION:
+            stored.check_cluster(rolling.query(ClusterStatus, "status"))
+            if stored.plan_digest != platform.plan.digest:
+                raise UsageError(
+                    f"{file} has changes that are not applied, and --image generates the files "
+                    "again: first run corfu deploy apply, or undo those changes"
+                )
+            platform.applied = stored
         if not dry_run:
             rolling.run(services, wheel or image)
             for problem in rolling.exposures():

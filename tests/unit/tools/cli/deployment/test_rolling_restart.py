@@ -7,9 +7,9 @@ from click.testing import CliRunner
 
 from corfu.errors import UsageError
 from corfu.tools.cli.common.failure import CommandError
+from corfu.tools.cli.deployment.older_files import with_image
 from corfu.tools.cli.deployment.restart import restart
 from corfu.tools.cli.deployment.rolling_restart import Output, RollingRestart, Service
-from corfu.tools.cli.deployment.yaml_files import with_image
 
 REPLICAS = "sequencer-2", "sequencer-3", "sequencer-1"
 FOREVER = float("inf")
