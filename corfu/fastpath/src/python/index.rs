@@ -153,8 +153,13 @@ impl OffsetIndex {
 /// Returns an `array("Q")` of these items.
 fn array<'py>(py: Python<'py>, items: &[u64]) -> PyResult<Bound<'py, PyAny>> {
     static ARRAY: PyOnceLock<Py<PyType>> = PyOnceLock::new();
-    let bytes: Vec<u8> = items.iter().flat_map(|item| item.to_ne_bytes()).collect();
-    ARRAY.import(py, "array", "array")?.call1(("Q", PyBytes::new(py, &bytes)))
+    let bytes = PyBytes::new_with(py, size_of_val(items), |bytes| {
+        for (place, item) in bytes.as_chunks_mut().0.iter_mut().zip(items) {
+            *place = item.to_ne_bytes();
+        }
+        Ok(())
+    })?;
+    ARRAY.import(py, "array", "array")?.call1(("Q", bytes))
 }
 
 /// Returns the items of an `array("Q")`.

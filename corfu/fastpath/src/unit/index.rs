@@ -316,8 +316,10 @@ impl OffsetIndex {
         let is_known = step == known_step && self.is_known_stored(start);
         let (first, mut at) = if is_known { (known_start, known_end) } else { (start, start) };
         while at < end {
-            if matches!(self.get(at) & STATE_MASK, DATA | JUNK) {
-                at += step;
+            let cells = self.cells_from(at, end, step);
+            let stored = cells.take_while(|cell| matches!(cell & STATE_MASK, DATA | JUNK)).count();
+            if stored > 0 {
+                at += stored as u64 * step;
             } else if let Some(next) = self.skip_complete(at, step) {
                 at = next;
             } else {
@@ -328,6 +330,21 @@ impl OffsetIndex {
             self.stored.set((first, at, step));
         }
         at.min(end)
+    }
+
+    /// Returns the cells of the first of every `step`-th offset in `[at, end)`, within one block.
+    /// There are none if `at` has no place in a resident block.
+    fn cells_from(&self, at: u64, end: u64, step: u64) -> impl ExactSizeIterator<Item = u64> {
+        let within = self.within(at);
+        let block = self.blocks.get(&self.number_of(at));
+        let (cells, stride) = match block.and_then(|block| Some((block, block.at(within)?))) {
+            None => (&[][..], 1),
+            Some((block, from)) if step.is_multiple_of(block.step) => {
+                (&block.cells[from..], step / block.step)
+            }
+            Some((block, from)) => (&block.cells[from..=from], 1),
+        };
+        cells.iter().copied().step_by(stride as usize).take((end - at).div_ceil(step) as usize)
     }
 
     fn is_known_stored(&self, offset: u64) -> bool {
@@ -372,10 +389,16 @@ impl OffsetIndex {
 
     /// Returns the offsets and cells of a block's entries that are in one journal file.
     pub fn entries_in(&self, number: u64, serial: u64) -> (Vec<u64>, Vec<u64>) {
-        self.items(number << self.bits)
-            .take_while(|(offset, _)| offset >> self.bits == number)
-            .filter(|(_, cell)| cell >> SERIAL_AT == serial && cell & STATE_MASK != JUNK)
-            .unzip()
+        let Some(block) = self.blocks.get(&number) else { return Default::default() };
+        let (first, count) = ((number << self.bits) + block.first, block.cells.len());
+        let (mut offsets, mut cells) = (Vec::with_capacity(count), Vec::with_capacity(count));
+        for (at, &cell) in block.cells.iter().enumerate() {
+            if cell != 0 && cell >> SERIAL_AT == serial && cell & STATE_MASK != JUNK {
+                offsets.push(first + at as u64 * block.step);
+                cells.push(cell);
+            }
+        }
+        (offsets, cells)
     }
 
     /// Returns the first of every `step`-th offset in `[start, end)` that has no cell.
@@ -386,16 +409,12 @@ impl OffsetIndex {
                 at = next;
                 continue;
             }
-            let number = at >> self.bits;
-            let Some(block) = self.blocks.get(&number) else { return Some(at) };
-            let Some(from) = block.at(self.within(at)) else { return Some(at) };
-            let (count, stride) = match step % block.step {
-                0 => ((end.min((number + 1) << self.bits) - at).div_ceil(step), step / block.step),
-                _ => (1, 1),
-            };
-            let mut cells =
-                block.cells[from..].iter().step_by(stride as usize).take(count as usize);
-            if let Some(found) = cells.position(|cell| *cell == 0) {
+            let mut cells = self.cells_from(at, end, step);
+            let count = cells.len() as u64;
+            if count == 0 {
+                return Some(at);
+            }
+            if let Some(found) = cells.position(|cell| cell == 0) {
                 return Some(at + found as u64 * step);
             }
             at += count * step;
