@@ -47,7 +47,10 @@ _PAUSE_INTERVAL_S = 600.0
 
 _STEP_BYTES = 256 << 10
 _STEP_RECORDS = 128
-"""Limits of one step, which delays requests by one or two milliseconds."""
+"""Limits of one step, which takes about a millisecond."""
+
+_BUSY_STEP_DIVISOR = 6
+"""While entries arrive, a background pass divides these limits, so that appends wait less."""
 
 _STEP_BLOCKS = 2
 """Most index blocks that one step searches for records to check."""
@@ -80,6 +83,7 @@ class Scrubber:
         """The commit after which all junk below that end is on disk."""
         self._blocks: deque[int] = deque()
         self._next_offset = 0
+        self._commits_seen = 0
         self._indexes: deque[int] = deque()
         self._index_rewrites: dict[int, FileContents] = {}
         self._opened: set[int] = set()
@@ -194,8 +198,11 @@ class Scrubber:
         first_block = self._context.unit_state.trim_mark // INDEX_BLOCK_OFFSETS
         while self._blocks and self._blocks[0] < first_block:
             self._blocks.popleft()
+        commits, self._commits_seen = self._commits_seen, self._context.store.journal.commits_done
+        divisor = 1 if self._requested or commits == self._commits_seen else _BUSY_STEP_DIVISOR
+        limits = _STEP_BYTES // divisor, max(1, _STEP_RECORDS // divisor)
         for _ in range(min(_STEP_BLOCKS, len(self._blocks))):
-            offsets = self._next_offsets(self._blocks[0])
+            offsets = self._next_offsets(self._blocks[0], *limits)
             if offsets:
                 return self._read_records(offsets)
             self._finish_block()
@@ -249,7 +256,7 @@ class Scrubber:
 
     # Records.
 
-    def _next_offsets(self, number: int) -> list[Offset]:
+    def _next_offsets(self, number: int, bytes_max: int, records_max: int) -> list[Offset]:
         """Return the next offsets to check in an index block, continuing from the last step."""
         store = self._context.store
         offsets, cells = store.index.block(number) or (range(0), ())
@@ -259,9 +266,9 @@ class Scrubber:
         # The block may have gained cells since the last step.
         first = bisect_left(offsets, self._next_offset)
         for offset, cell in zip(map(Offset, offsets[first:]), cells[first:], strict=True):
-            if cell and self._is_on_disk(offset, cell) and cell not in junk:
+            if cell and cell not in junk and self._is_on_disk(offset, cell):
                 size += cell_length(cell)
-                if found and (size > _STEP_BYTES or len(found) == _STEP_RECORDS):
+                if found and (size > bytes_max or len(found) == records_max):
                     break
                 found.append(offset)
                 if cell & STATE_MASK == State.JUNK:
@@ -358,8 +365,7 @@ class Scrubber:
         number = self._blocks.popleft()
         self._next_offset = 0
         self._blocks_done += 1
-        block = self._context.store.index.block(number)
-        if not self._index_rewrites or block is None:
+        if not self._index_rewrites or (block := self._context.store.index.block(number)) is None:
             return
         for offset, cell in zip(*block, strict=True):
             contents = self._index_rewrites.get(cell >> SERIAL_AT)

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.core.effects import Effect, Fetch, Send
-from corfu.journal.format import journal_name
+from corfu.journal.format import journal_name, record_bytes
 from corfu.messages import Copy, Entries, Fill, Inspect, Inspected, Reason, Refused, Scrub, ScrubIs
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.index import SERIAL_AT, cell_location
@@ -497,3 +497,16 @@ def test_downstream_unit_repairs_a_lost_file_without_a_reader() -> None:
         for send in repair_requests(bench):
             units.give(1, send.message, bench.address)
     assert {bench.unit.store.state(Offset(o)) for o in range(COUNT)} == {State.DATA}
+
+
+@pytest.mark.parametrize(("is_appending", "records"), [(False, 128), (True, 21)])
+def test_background_pass_takes_short_steps_while_entries_arrive(is_appending, records):
+    bench = Bench.serving(1, layout(1, [1]), replace(SMALL, journal_file_bytes=1 << 20))
+    for offset in range(300):
+        bench.effects(write(offset, offset + 1, entry=b"x"))
+    bench.commit()
+    bench.run(tick(bench))
+    if is_appending:
+        bench.give(write(300, 301))
+    (fetch,) = [each for each in tick(bench) if isinstance(each, Fetch)]
+    assert fetch.length // record_bytes(1) == records
