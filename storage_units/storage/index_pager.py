@@ -16,6 +16,8 @@ from .index_pages import IndexPages, Page
 
 T = TypeVar("T")
 
+_WRITES_PER_STEP = 8
+
 
 class BlockingIndex:
     """An offset index that waits for its pages. Its methods raise OSError if one is unreadable."""
@@ -106,7 +108,9 @@ class IndexPager:
         try:
             for name in () if is_reclaiming else self._pages.take_trimmed_files():
                 await execute(self._worker, Remove(name))
-            if writes := self._pages.next_writes():
+            for count in range(_WRITES_PER_STEP):
+                if not (writes := self._pages.next_writes()):
+                    return count > 0
                 if not has_room:
                     self._report(
                         OSError(errno.ENOSPC, "the remaining disk space is kept for entries")
@@ -118,7 +122,7 @@ class IndexPager:
         except OSError as error:
             self._report(error)
             return False
-        return bool(writes)
+        return True
 
     def _report(self, error: OSError) -> None:
         if error.errno != self._logged_errno:

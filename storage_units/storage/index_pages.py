@@ -29,8 +29,8 @@ UNLIMITED = sys.maxsize
 _FILE_BLOCKS = 256
 """Number of consecutive blocks that share a page file, which has about 16 MiB."""
 
-_WRITE_BLOCKS_MAX = 16
-"""Most blocks paged out in one step: about 1 ms of work."""
+_WRITE_BLOCKS_MAX = 2
+"""Most blocks paged out in one step: about 0.1 ms of work."""
 
 _REPLY_BLOCKS_MAX = 16
 """Most paged blocks from which one reply to a filtered Read lists entries."""

@@ -175,6 +175,8 @@ def test_changes_during_a_write_and_in_the_cache_are_kept(bench):
     execute_all(bench.disk, list(writes.values()))
     index.set(1, cell)
     store.pages.written(writes)
+    assert not store.index.is_paged_out(1)
+    page_out(bench)
     index.set(17, cell)
     index.get(100)
     page_out(bench)
