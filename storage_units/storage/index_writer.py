@@ -1,6 +1,6 @@
 """Background work on the stream index: writing, rebuilding, merging and verifying its files.
 
-It is asynchronous, and uses only the ports. It works in steps of a few milliseconds.
+It is asynchronous, and uses only the ports. A step takes about 0.2 ms with the fast path.
 """
 
 from __future__ import annotations
@@ -8,19 +8,22 @@ from __future__ import annotations
 import errno
 import sys
 from array import array
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import groupby, pairwise
+from itertools import groupby
 from typing import Protocol
 
 from xxhash import xxh3_64_intdigest
 
+from corfu.formats.stream_totals import TOTAL
 from corfu.journal.format import DamagedRecordError, journal_name
 from corfu.ports import (
     Allocate,
     Clock,
+    DiskOperation,
     DiskWorker,
     Remove,
     Rename,
@@ -35,7 +38,6 @@ from .extents import Extent, extents_of
 from .index import SERIAL_AT, STATE_MASK, cell_length
 from .index_pager import IndexPager
 from .posting_file import (
-    PAGE_BYTES,
     PAGE_POSTINGS,
     POSTINGS_PREFIX,
     PostingFile,
@@ -43,18 +45,31 @@ from .posting_file import (
     page_digests,
     pages_between,
 )
-from .postings import POSTING_MAX, SPAN_MAX, PostingBuffer
+from .postings import POSTING_MAX, SPAN_MAX, PostingBuffer, first_offsets, merge_ranges, sections_of
 from .stream_index import PAGE_TABLE, PostingIndex, clip
 
 _NEW_NAME = f"{POSTINGS_PREFIX}new.tmp"
 _MERGED_NAME = f"{POSTINGS_PREFIX}merged.tmp"
 """Names of files that are being written. The recovery of every version removes them."""
 
-_STEP_POSTINGS = 1 << 18
-_PYTHON_STEP_POSTINGS = 1 << 13
-"""Most postings and offsets of a new file, with and without the fast path: 3 to 5 ms of sorting."""
+STEP_PAUSE_S = 0.001
+"""Pause between two steps that use the fast path's state, during which the fast path may use it."""
+
+_STEP_POSTINGS = 1 << 13
+"""Postings that one step sorts."""
+
+_POSTINGS_PER_TOTAL = 4
+"""The CPU time of adding up one stream's records in an entry or file, expressed in postings."""
+
+_BACKLOG_STEPS_MAX = 64
+"""Steps grow beyond this backlog, or a saturated unit would drop postings and then rebuild them."""
+
+_NEW_FILE_POSTINGS = 1 << 18
+_PYTHON_NEW_FILE_POSTINGS = 1 << 13
+"""Most postings and offsets of a new file, with and without the fast path."""
 
 _FILE_POSTINGS_MAX = 1 << 22
+_READ_PAGES_MAX = 128
 _MERGE_FILES_MAX = 32
 _SMALL_FILE_POSTINGS = 4096
 """Files up to this size count as equally large."""
@@ -68,12 +83,12 @@ _KEEP_BUFFERED_S = 1.5
 A parked Read can thus be answered before a trim without waiting for a page.
 """
 
-_STEP_BYTES = 1 << 20
+_STEP_BYTES = 128 << 10
 _RECORD_COST_BYTES = 4096
 _JUNK_COST_BYTES = 256
 """The size of a step of a rebuild, and the CPU time of one offset expressed in bytes."""
 
-_REBUILT_FILE_STEPS = 256
+_REBUILT_FILE_STEPS = 2048
 _UNSTORED_OFFSETS_MAX = 4096
 """The rest of a gap waits for repair if it starts with this many offsets without a value."""
 
@@ -115,7 +130,7 @@ def choose_merge(files: Sequence[PostingFile], *, idle: bool) -> Sequence[Postin
             if file.offsets.start != end or not fits:
                 break
             end = file.offsets.stop
-            waits = not idle and _STEP_POSTINGS < total < _FILE_POSTINGS_MAX // 2
+            waits = not idle and _NEW_FILE_POSTINGS < total < _FILE_POSTINGS_MAX // 2
             if total >= (10 if waits else 3) * largest:
                 chosen = count
         if chosen:
@@ -139,7 +154,10 @@ class IndexWriter:
         self._fetch = partial(fetch, worker)
         self._pager = IndexPager(index.store.pages, worker, index.log)
         self._clock = clock
-        self._step_postings = _STEP_POSTINGS if index.is_native else _PYTHON_STEP_POSTINGS
+        self._file_postings = _NEW_FILE_POSTINGS if index.is_native else _PYTHON_NEW_FILE_POSTINGS
+        self._step_postings = _STEP_POSTINGS
+        self._merged: object = None
+        """The state of the files when none of them needed a merge."""
         self._flushed: deque[tuple[float, int]] = deque()
         """Offsets below which the buffer may be dropped, each with the time for that."""
         self._polled: object = None
@@ -209,12 +227,12 @@ class IndexWriter:
             if offsets.start < buffer.start:
                 # The buffer has dropped these postings while a page was read.
                 continue
-            while len(offsets) > 1 and (
-                (count := buffer.count(offsets.start, offsets.stop)) > self._step_postings
-            ):
-                offsets = offsets[: max(1, len(offsets) // -(-count // self._step_postings))]
-            await self._write(offsets, buffer)
-            self._flushed.append((self._clock.now() + _KEEP_BUFFERED_S, offsets[-1] + 1))
+            step_postings = buffer.count(offsets.start, gaps[-1].stop) // _BACKLOG_STEPS_MAX
+            self._step_postings = max(_STEP_POSTINGS, step_postings)
+            offsets = first_offsets(buffer, offsets, self._file_postings)
+            if await self._write(offsets, buffer):
+                self._flushed.append((self._clock.now() + _KEEP_BUFFERED_S, offsets[-1] + 1))
+        self._step_postings = _STEP_POSTINGS
 
     def _is_flush_due(self, gaps: Sequence[range]) -> bool:
         count, store = sum(map(len, gaps)), self._store
@@ -223,7 +241,7 @@ class IndexWriter:
             or (self._owner.idle and count >= _IDLE_FLUSH_OFFSETS)
             or store.index.is_paged_out(gaps[0].start)
             or store.index.get(gaps[0].start) >> SERIAL_AT != store.journal.serial
-            or self._index.buffer.count(gaps[0].start, gaps[-1].stop) >= self._step_postings // 2
+            or self._index.buffer.count(gaps[0].start, gaps[-1].stop) >= self._file_postings // 2
         )
 
     def _first_stored(self, gaps: Iterable[range]) -> range | None:
@@ -232,7 +250,7 @@ class IndexWriter:
         for gap in gaps:
             for start in gap[:_UNSTORED_OFFSETS_MAX]:
                 if offset_index.get(start) & STATE_MASK in (State.DATA, State.JUNK):
-                    count = min(self._step_postings, SPAN_MAX // gap.step)
+                    count = min(self._file_postings, SPAN_MAX // gap.step)
                     end = min(gap.stop, start + count * gap.step, self._stride_end(start))
                     return clip(gap, start, offset_index.stored_until(start, end, gap.step))
         return None
@@ -256,7 +274,7 @@ class IndexWriter:
         for _ in range(_REBUILT_FILE_STEPS):
             count, cost_bytes = await self._index_entries(offsets[done:], buffer)
             done += count
-            if done == len(offsets) or buffer.count(0, OFFSET_MAX) >= self._step_postings // 2:
+            if done == len(offsets) or buffer.count(0, OFFSET_MAX) >= self._file_postings // 2:
                 break
             await self._pause(cost_bytes)
         await self._write(offsets[:done], buffer)
@@ -313,6 +331,12 @@ class IndexWriter:
 
     async def _merge(self) -> bool:
         """Merge some files into one. Return False if none need that."""
+        state = self._index.changes, self._owner.idle, self._store.unit_state.layout
+        if state == self._merged:
+            return False
+        # The search needs no state of the fast path, so it gets a step of its own.
+        await self._clock.sleep(0)
+        self._merged = state
         for chain in self._index.chains.values():
             # A partly trimmed file is left alone, so that the next trim can delete it. So is one
             # within which a restriping has changed the stride, which makes its totals estimates.
@@ -324,10 +348,11 @@ class IndexWriter:
                 and file.offsets[-1] < self._stride_end(file.offsets.start)
             ]
             for _, alike in groupby(whole, lambda file: self._stride_end(file.offsets.start)):
-                files = choose_merge(list(alike), idle=self._owner.idle)
-                if files and self._has_room(sum(file.size for file in files)):
-                    await self._merge_files(files)
-                    return True
+                if files := choose_merge(list(alike), idle=self._owner.idle):
+                    self._merged = None
+                    if self._has_room(sum(file.size for file in files)):
+                        await self._merge_files(files)
+                        return True
         return False
 
     async def _merge_files(self, files: Sequence[PostingFile]) -> None:
@@ -337,21 +362,50 @@ class IndexWriter:
         inputs = [
             (each, await self._read_table(each), each.offsets.start - start) for each in files
         ]
-        firsts = [each + shift for file, table, shift in inputs for each in table[: file.pages]]
-        step_pages = self._step_postings // PAGE_POSTINGS // 2
+        firsts = [(memoryview(table)[: file.pages], shift) for file, table, shift in inputs]
+        range_pages = self._file_postings // PAGE_POSTINGS // 2
         await self._execute(Allocate(_MERGED_NAME, 0))
-        for low, end in pairwise([*sorted(firsts)[::step_pages], POSTING_MAX + 1]):
+        for low, end in merge_ranges(firsts, range_pages, 0, POSTING_MAX + 1):
             parts = []
             for file, table, shift in inputs:
                 if pages := pages_between(table, low - shift, end - 1 - shift):
-                    parts.append((await self._read_pages(file, table, pages), shift))
-            postings = self._index.implementation.merge_postings(parts, low, end - 1)
-            await self._execute(WriteAt(_MERGED_NAME, encoder.position, encoder.add(postings)))
-            await self._pause(2 * len(postings))
-        totals = b""
-        for file in files:
-            totals = self._index.implementation.merge_totals(totals + await self._read_totals(file))
-        await self._publish(_MERGED_NAME, encoder, b"", totals)
+                    parts += [(each, shift) for each in await self._read_pages(file, table, pages)]
+            writes = await self._merge_postings(_MERGED_NAME, encoder, parts, low, end)
+            await self._execute(*writes)
+            await self._pause(2 * sum(len(each.data) for each in writes))
+        totals = await self._merge_totals([await self._read_totals(file) for file in files])
+        await self._publish(_MERGED_NAME, encoder, (), totals)
+
+    async def _merge_postings(
+        self,
+        name: str,
+        encoder: PostingFileEncoder,
+        parts: Sequence[tuple[bytes, int]],
+        low: int = 0,
+        end: int = POSTING_MAX + 1,
+    ) -> list[WriteAt]:
+        """Merge sorted postings within `[low, end)` in steps. Return the full pages' writes."""
+        columns = [(memoryview(data).cast("Q"), shift) for data, shift in parts]
+        writes = []
+        for first, stop in merge_ranges(columns, self._step_postings, low, end):
+            await self._clock.sleep(0)
+            postings = self._index.implementation.merge_postings(parts, first, stop - 1)
+            writes.append(WriteAt(name, encoder.position, encoder.add(postings)))
+        return [each for each in writes if each.data]
+
+    async def _merge_totals(self, parts: Sequence[bytes]) -> bytes:
+        """Combine encoded totals in steps, each for a range of streams."""
+        # A total starts with its stream, a u32.
+        streams = [memoryview(part).cast("I")[:: TOTAL.size // 4] for part in parts]
+        count, merged = self._step_postings // _POSTINGS_PER_TOTAL, []
+        for low, end in merge_ranges([(each, 0) for each in streams], count, 0, 1 << 32):
+            await self._clock.sleep(0)
+            rows = [
+                part[bisect_left(ids, low) * TOTAL.size : bisect_left(ids, end) * TOTAL.size]
+                for part, ids in zip(parts, streams, strict=True)
+            ]
+            merged.append(self._index.implementation.merge_totals(b"".join(rows)))
+        return b"".join(merged)
 
     async def _verify(self) -> bool:
         """Reread one file for a scrub. Return False if none is left."""
@@ -362,10 +416,10 @@ class IndexWriter:
             found = await self._fetch(file.name, position, len(footer), fresh=True)
             self._check_intact(file, is_intact=found == footer)
             await self._read_totals(file)
-            table, step_pages = await self._read_table(file), _STEP_BYTES // PAGE_BYTES
-            for first in range(0, file.pages, step_pages):
-                pages = range(first, min(file.pages, first + step_pages))
-                await self._pause(len(await self._read_pages(file, table, pages)))
+            table = await self._read_table(file)
+            for first in range(0, file.pages, _READ_PAGES_MAX):
+                pages = range(first, min(file.pages, first + _READ_PAGES_MAX))
+                await self._pause(sum(map(len, await self._read_pages(file, table, pages))))
         return True
 
     async def _read_table(self, file: PostingFile) -> array[int]:
@@ -380,11 +434,15 @@ class IndexWriter:
         self._check_intact(file, is_intact=xxh3_64_intdigest(data) == file.totals[1])
         return data
 
-    async def _read_pages(self, file: PostingFile, table: array[int], pages: range) -> bytes:
-        data = await self._fetch(file.name, *file.pages_extent(pages))
-        digests = table[file.pages + pages.start : file.pages + pages.stop]
-        self._check_intact(file, is_intact=page_digests(data) == digests)
-        return data
+    async def _read_pages(self, file: PostingFile, table: array[int], pages: range) -> list[bytes]:
+        """Read and verify pages, in one piece for each step."""
+        pieces = []
+        for first in pages[::_READ_PAGES_MAX]:
+            end = min(pages.stop, first + _READ_PAGES_MAX)
+            pieces.append(await self._fetch(file.name, *file.pages_extent(range(first, end))))
+            digests = table[file.pages + first : file.pages + end]
+            self._check_intact(file, is_intact=page_digests(pieces[-1]) == digests)
+        return pieces
 
     def _check_intact(self, file: PostingFile, *, is_intact: bool) -> None:
         if not is_intact:
@@ -411,26 +469,50 @@ class IndexWriter:
     def _encoder(self, offsets: range) -> PostingFileEncoder:
         return PostingFileEncoder(offsets, self._store.unit_state.incarnation)
 
-    async def _write(self, offsets: range, buffer: PostingBuffer) -> None:
-        postings = buffer.encode(offsets.start, offsets[-1] + 1)
-        totals = buffer.totals(self._store.index, offsets.start, offsets.stop, offsets.step)
-        self._check_room(len(postings) + len(totals))
-        await self._execute(Allocate(_NEW_NAME, 0))
-        await self._publish(_NEW_NAME, self._encoder(offsets), postings, totals)
+    async def _write(self, offsets: range, buffer: PostingBuffer) -> bool:
+        """Write a file. Return False if the buffer has dropped some of its postings meanwhile."""
+        encoder, step_postings = self._encoder(offsets), self._step_postings
+        writes: list[WriteAt] = []
+        totals: list[bytes] = []
+        for section in sections_of(buffer, offsets, step_postings):
+            # The first section has a posting for each stream of an entry, like the totals.
+            has_totals = not totals
+            length = step_postings // _POSTINGS_PER_TOTAL if has_totals else len(offsets)
+            parts, rest = [], offsets
+            while rest:
+                await self._clock.sleep(0 if self._owner.idle else STEP_PAUSE_S)
+                if offsets.start < buffer.start:
+                    return False
+                part = first_offsets(buffer, rest[:length], step_postings, section)
+                rest = rest[len(part) :]
+                postings = buffer.encode(part.start, min(part.stop, offsets[-1] + 1), section)
+                parts.append((postings, part.start - offsets.start))
+                if has_totals:
+                    index = self._store.index
+                    totals.append(buffer.totals(index, part.start, part.stop, part.step))
+            writes += await self._merge_postings(_NEW_NAME, encoder, parts)
+        merged_totals = await self._merge_totals(totals)
+        self._check_room(encoder.position + len(merged_totals))
+        await self._publish(_NEW_NAME, encoder, (Allocate(_NEW_NAME, 0), *writes), merged_totals)
+        return True
 
     async def _publish(
-        self, temporary: str, encoder: PostingFileEncoder, postings: bytes, totals: bytes
+        self,
+        temporary: str,
+        encoder: PostingFileEncoder,
+        operations: Sequence[DiskOperation],
+        totals: bytes,
     ) -> None:
-        """Complete a file with its last postings, and start using it."""
+        """Complete a file after these operations, and start using it."""
         # A damaged file of the same name may still wait for its removal.
         await self._remove_obsolete()
-        position, (file, data) = encoder.position, encoder.finish(postings, totals)
+        position, (file, data) = encoder.position, encoder.finish(totals)
         file = self._index.with_unique_name(file)
         write, rename = WriteAt(temporary, position, data), Rename(temporary, file.name)
         if self._store.unit_state.sync is SyncMode.ALWAYS:
-            await self._execute(write, Sync(temporary), rename, SyncFolder())
+            await self._execute(*operations, write, Sync(temporary), rename, SyncFolder())
         else:
-            await self._execute(write, rename)
+            await self._execute(*operations, write, rename)
         self._index.add(file)
         self._index.cache.put((file, PAGE_TABLE), encoder.table)
         self._logged_errno = None

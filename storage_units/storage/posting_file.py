@@ -145,9 +145,9 @@ class PostingFileEncoder:
         self._rest = data[end:]
         return self._add_pages(data[:end])
 
-    def finish(self, postings: bytes, totals: bytes) -> tuple[PostingFile, bytes]:
-        """Take the last postings and the encoded totals, and return the file and its last piece."""
-        pages = self._add_pages(self._rest + postings)
+    def finish(self, totals: bytes) -> tuple[PostingFile, bytes]:
+        """Take the encoded totals, and return the file and its last piece."""
+        pages = self._add_pages(self._rest)
         table, count = self.table.tobytes(), self.position // POSTING_BYTES
         file = PostingFile(
             self._offsets,

@@ -7,9 +7,10 @@ the offset, relative to the first one of its file. Encoded postings are little-e
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_left, insort
-from collections.abc import Sequence
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Iterator, Sequence
 from functools import partial
+from itertools import pairwise
 
 from corfu.formats.stream_totals import EntryCount, count_entry, encode_totals
 from corfu.types import Offset, State
@@ -31,6 +32,15 @@ _COUNTS_MAX = 1 << 20
 
 _EVICT_DIVISOR = 8
 """A full buffer drops one in this many of its offsets."""
+
+_SAMPLES_PER_RANGE = 8
+
+Section = tuple[int, int]
+"""The lowest and highest first byte of some postings; see `sections_of`."""
+
+_ALL = 0, 255
+_UNDIVIDED = frozenset([(0, 127), *((low, low + 3) for low in range(128, 256, 4))])
+"""The smallest sections that the fast path keeps apart: one for streams, and 32 for keys."""
 
 
 def _distance(base: int, posting: int) -> int:
@@ -101,24 +111,27 @@ class PostingBuffer:
         """Return the last offset in `[start, end)` that has one of the ascending terms."""
         return max(self._offsets(terms, start, end), default=None)
 
-    def count(self, start: int, end: int) -> int:
-        """Return an upper bound on the number of postings in `[start, end)`."""
-        return sum(len(self._within(each, start, end)) for each in self._partitions.values())
+    def count(self, start: int, end: int, section: Section = _ALL) -> int:
+        """Return an upper bound on the number of a section's postings in `[start, end)`."""
+        return sum(len(self._within(each, start, end)) for each in self._section(*section))
 
-    def encode(self, start: int, end: int) -> bytes:
-        """Return the sorted postings in `[start, end)`, with offsets relative to `start`."""
+    def encode(self, start: int, end: int, section: Section = _ALL) -> bytes:
+        """Return a section's sorted postings in `[start, end)`, with offsets from `start`."""
         postings = {
             posting & ~_OFFSET_MASK | _distance(start, posting)
-            for partition in self._partitions.values()
+            for partition in self._section(*section)
             for posting in self._within(partition, start, end)
         }
         return array("Q", sorted(postings)).tobytes()
 
     def totals(self, index: OffsetIndex, start: int, end: int, step: int) -> bytes:
         """Return the encoded totals of every `step`-th offset in a range that holds an entry."""
+        offsets = range(start, min(end, self._end), step)
+        candidates = offsets if len(offsets) < len(self._counts) else self._counts
         return encode_totals(
             (*count, at, at)
-            for at in filter(range(start, end, step).__contains__, self._counts)
+            for at in candidates
+            if at in offsets and at in self._counts
             if index.is_paged_out(at) or index.get(at) & STATE_MASK in (State.DATA, State.DAMAGED)
             for count in self._counts[at]
         )
@@ -132,6 +145,9 @@ class PostingBuffer:
             if posting >> OFFSET_BITS in wanted
         }
 
+    def _section(self, low: int, high: int) -> list[array[int]]:
+        return [each for first, each in self._partitions.items() if low <= first <= high]
+
     def _within(self, partition: array[int], start: int, end: int) -> array[int]:
         return partition[self._place(partition, start) : self._place(partition, end)]
 
@@ -139,7 +155,51 @@ class PostingBuffer:
         return bisect_left(partition, offset - self.start, key=partial(_distance, self.start))
 
 
+def sections_of(
+    buffer: PostingBuffer, offsets: range, count_max: int, section: Section = _ALL
+) -> Iterator[Section]:
+    """Yield ascending sections, each with up to `count_max` postings if it could be divided."""
+    if section in _UNDIVIDED or buffer.count(offsets.start, offsets.stop, section) <= count_max:
+        yield section
+    else:
+        middle = sum(section) // 2
+        yield from sections_of(buffer, offsets, count_max, (section[0], middle))
+        yield from sections_of(buffer, offsets, count_max, (middle + 1, section[1]))
+
+
+def first_offsets(
+    buffer: PostingBuffer, offsets: range, count_max: int, section: Section = _ALL
+) -> range:
+    """Return the first offsets that have up to `count_max` postings, and at least one offset."""
+    first = offsets
+    while len(first) > 1 and (count := buffer.count(first.start, first.stop, section)) > count_max:
+        first = first[: max(1, len(first) // -(-count // count_max))]
+    return first
+
+
 def merge_postings(parts: Sequence[tuple[bytes, int]], low: int, high: int) -> bytes:
     """Add each part's number to its sorted postings; return those from `low` to `high`, sorted."""
-    shifted = {posting + shift for data, shift in parts for posting in array("Q", data)}
-    return array("Q", sorted(each for each in shifted if low <= each <= high)).tobytes()
+    shifted: list[int] = []
+    for data, shift in parts:
+        postings = memoryview(data).cast("Q")
+        within = postings[bisect_left(postings, low - shift) : bisect_right(postings, high - shift)]
+        shifted += map(shift.__add__, within)
+    return array("Q", dict.fromkeys(sorted(shifted))).tobytes()
+
+
+def merge_ranges(
+    columns: Sequence[tuple[Sequence[int], int]], count: int, low: int, end: int
+) -> Iterator[tuple[int, int]]:
+    """Split `[low, end)` into consecutive ranges, each with about `count` values of the columns.
+
+    A column has ascending values, and a number that is added to each. Only a sample is read.
+    """
+    spacing = max(1, count // _SAMPLES_PER_RANGE)
+    # Columns of hashes have similar values at the same place, so each is sampled at other places.
+    samples = sorted(
+        value + shift
+        for number, (values, shift) in enumerate(columns)
+        for value in values[number * spacing // len(columns) :: spacing]
+    )
+    step = count // spacing
+    return pairwise([low, *sorted({each for each in samples[step::step] if low < each < end}), end])

@@ -171,6 +171,7 @@ class PostingIndex:
             self.remove(files[at])
         files.insert(at, file)
         self._file_bytes += file.size
+        self.changes += 1
 
     def remove(self, file: PostingFile) -> None:
         """Stop using a file, and have it deleted."""

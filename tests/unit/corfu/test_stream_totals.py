@@ -91,7 +91,7 @@ def test_posting_file_with_totals_has_its_documented_bytes():
     assert encoded == struct.pack("<IIQQQQ", 1, 0, 2, 200, 7, 7)
     footer = struct.pack("<QQ8sHxxI", 40, xxh3_64_intdigest(encoded), b"CORFUPST", 2, 1)
     footer += b"i" * 16 + struct.pack("<4Q", 7, 8, 0, xxh3_64_intdigest(b""))
-    _, data = PostingFileEncoder(range(7, 8), b"i" * 16).finish(b"", encoded)
+    _, data = PostingFileEncoder(range(7, 8), b"i" * 16).finish(encoded)
     assert data == encoded + footer + struct.pack("<Q", xxh3_64_intdigest(footer))
 
 

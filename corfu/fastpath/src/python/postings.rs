@@ -39,16 +39,18 @@ impl PostingBuffer {
         self.0.with(|buffer| buffer.last(&terms, start, end))
     }
 
-    fn count(&self, start: u64, end: u64) -> usize {
-        self.0.with(|buffer| buffer.count(start, end))
+    #[pyo3(signature = (start, end, section = (0, 255)))]
+    fn count(&self, start: u64, end: u64, section: postings::Section) -> usize {
+        self.0.with(|buffer| buffer.count(start, end, section))
     }
 
     fn totals(&self, index: &OffsetIndex, start: u64, end: u64, step: u64) -> Vec<u8> {
         index.0.with(|index| self.0.with(|buffer| buffer.totals(index, start, end, step)))
     }
 
-    fn encode(&self, start: u64, end: u64) -> Vec<u8> {
-        self.0.with(|buffer| buffer.encode(start, end))
+    #[pyo3(signature = (start, end, section = (0, 255)))]
+    fn encode(&self, start: u64, end: u64, section: postings::Section) -> Vec<u8> {
+        self.0.with(|buffer| buffer.encode(start, end, section))
     }
 }
 

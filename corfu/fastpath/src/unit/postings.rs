@@ -21,6 +21,9 @@ const COUNTS_MAX: usize = 1 << 20;
 /// Three for the terms of streams, and 32 for those of keys. More would cause more cache misses.
 const PARTITIONS: usize = 35;
 
+/// The lowest and highest first byte of some postings. They are bounds of partitions.
+pub type Section = (u8, u8);
+
 /// The postings of the entries from `start` on.
 #[derive(Debug)]
 pub struct PostingBuffer {
@@ -179,15 +182,19 @@ impl PostingBuffer {
         self.offsets_by_partition(terms, start, end).filter_map(|mut each| each.next_back()).max()
     }
 
-    /// Returns an upper bound on the number of postings in `[start, end)`.
-    pub fn count(&self, start: u64, end: u64) -> usize {
-        self.partitions.iter().map(|queue| self.within(queue, start, end).len()).sum()
+    /// Returns an upper bound on the number of a section's postings in `[start, end)`.
+    pub fn count(&self, start: u64, end: u64, section: Section) -> usize {
+        self.section(section).iter().map(|queue| self.within(queue, start, end).len()).sum()
     }
 
-    /// Returns the sorted postings in `[start, end)`, with offsets relative to `start`.
-    pub fn encode(&self, start: u64, end: u64) -> Vec<u8> {
-        let mut encoded = Vec::with_capacity(8 * self.count(start, end));
-        for queue in self.partitions.iter() {
+    fn section(&self, (low, high): Section) -> &[VecDeque<u64>] {
+        &self.partitions[partition_of(u64::from(low) << 32)..=partition_of(u64::from(high) << 32)]
+    }
+
+    /// Returns a section's sorted postings in `[start, end)`, with offsets relative to `start`.
+    pub fn encode(&self, start: u64, end: u64, section: Section) -> Vec<u8> {
+        let mut encoded = Vec::with_capacity(8 * self.count(start, end, section));
+        for queue in self.section(section) {
             let relative = |each: &u64| each & !OFFSET_MASK | distance(start, *each);
             let postings: Vec<u64> = self.within(queue, start, end).map(relative).collect();
             append_sorted(postings, &mut encoded);

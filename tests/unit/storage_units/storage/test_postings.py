@@ -18,7 +18,7 @@ from corfu.formats.labels import (
 )
 from corfu.formats.large import LargeAppend
 from corfu.storage_units.storage import memory
-from corfu.storage_units.storage.postings import OFFSET_BITS, POSTING_MAX, SPAN_MAX
+from corfu.storage_units.storage.postings import OFFSET_BITS, POSTING_MAX, SPAN_MAX, sections_of
 from corfu.storage_units.storage.terms import entry_terms, filter_terms
 from tests.unit.storage_units.indexed_unit import keyed_entry
 
@@ -123,6 +123,10 @@ def test_buffers_and_merges_agree(base):
         assert rust.matching(terms, *span, 5) == python.matching(terms, *span, 5)
         assert rust.last(terms, *span) == python.last(terms, *span)
         assert rust.encode(*span) == python.encode(*span)
+        sections = list(sections_of(python, range(*span), rng.choice((0, 50))))
+        encoded = [rust.encode(*span, each) for each in sections]
+        assert encoded == [python.encode(*span, each) for each in sections]
+        assert b"".join(encoded) == rust.encode(*span)
         parts.append((rust.encode(*span), 100 * number))
     for bounds in (0, POSTING_MAX), (1 << 63, 3 << 62), (5, 5):
         assert native().merge_postings(parts, *bounds) == memory.merge_postings(parts, *bounds)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import random
 
@@ -205,8 +206,8 @@ def test_merges_keep_few_files_with_few_rewrites(count, files_max, rewrites_max)
 
 @pytest.mark.more
 def test_term_with_many_pages_is_read_completely_after_a_merge_in_steps(monkeypatch):
-    monkeypatch.setattr(index_writer, "_STEP_POSTINGS", 1024)
-    monkeypatch.setattr(index_writer, "_PYTHON_STEP_POSTINGS", 1024)
+    monkeypatch.setattr(index_writer, "_NEW_FILE_POSTINGS", 1024)
+    monkeypatch.setattr(index_writer, "_PYTHON_NEW_FILE_POSTINGS", 1024)
     unit = IndexedUnit()
     for number in range(4000):
         unit.put((1, b"hot"), (2, b"%d" % (number % 500)), (3, b"%d" % bool(number % 9)))
@@ -223,6 +224,81 @@ def test_term_with_many_pages_is_read_completely_after_a_merge_in_steps(monkeypa
     for number in range(500):
         assert list(unit.scan(2, b"%d" % number)) == list(range(number, 4000, 500))
         assert unit.last(1, b"hot", end=8 * number + 1) == {8 * number: DATA}
+
+
+def unit_with_many_streams():
+    unit = IndexedUnit(chains=2)
+    for _ in range(3):
+        for number in range(200):
+            unit.put((1, b"hot"), (2 + number, b"%d" % unit.end))
+        unit.close()
+        unit.write_index()
+    return unit
+
+
+def test_steps_of_the_writer_are_bounded_and_do_not_change_the_files(monkeypatch):
+    whole = unit_with_many_streams()
+    implementation, sizes = whole.index.implementation, [0]
+    sleep = IndexedUnit.sleep
+
+    def measure(name, item_bytes):
+        function = getattr(implementation, name)
+
+        def measured(*args):
+            sizes[-1] += len(result := function(*args)) // item_bytes
+            return result
+
+        monkeypatch.setattr(implementation, name, measured)
+
+    measure("merge_postings", 8)
+    measure("merge_totals", 10)
+    monkeypatch.setattr(IndexedUnit, "sleep", lambda *args: sizes.append(0) or sleep(*args))
+    monkeypatch.setattr(index_writer, "_STEP_POSTINGS", 128)
+    monkeypatch.setattr(index_writer, "_READ_PAGES_MAX", 1)
+    in_steps = unit_with_many_streams()
+    assert sum(sizes) > 2 * 2400
+    assert max(sizes) <= 2 * 128
+    (name,) = in_steps.names
+    assert in_steps.bench.disk.read(name, 0, 1 << 20) == whole.bench.disk.read(name, 0, 1 << 20)
+
+
+@pytest.mark.parametrize(("steps_max", "steps"), [(64, 50), (4, 4)])
+def test_buffer_is_read_in_steps_that_grow_with_a_large_backlog(steps_max, steps, monkeypatch):
+    monkeypatch.setattr(index_writer, "_STEP_POSTINGS", 16)
+    monkeypatch.setattr(index_writer, "_BACKLOG_STEPS_MAX", steps_max)
+    unit = IndexedUnit()
+    for _ in range(200):
+        unit.put((1, None), (2, None), (3, None), (4, None))
+    unit.close()
+    asyncio.run(unit.writer.run())
+    # One more step finds that the section of the keys is empty.
+    assert unit.now() == pytest.approx((steps + 1) * index_writer.STEP_PAUSE_S)
+    assert [file.count for file in unit.index.files] == [800]
+
+
+def test_postings_that_are_dropped_between_two_steps_are_rebuilt(monkeypatch):
+    async def drop(_):
+        pauses.append(None)
+        if len(pauses) == 2:
+            unit.index.buffer.drop_below(12)
+
+    monkeypatch.setattr(index_writer, "_STEP_POSTINGS", 16)
+    unit, pauses = IndexedUnit(), []
+    unit.sleep = drop
+    for _ in range(20):
+        unit.put((1, b"a"))
+    unit.close()
+    unit.write_index()
+    unit.restart()
+    assert (backlog(unit), unit.scan(1, b"a")) == (0, unit.expected(1))
+
+
+def test_unchanged_files_are_not_searched_for_a_merge_again(monkeypatch):
+    unit = unit_with_files()
+    unit.write_index()
+    monkeypatch.setattr(index_writer, "choose_merge", lambda *_, **__: pytest.fail("searched"))
+    asyncio.run(unit.writer.run())
+    assert len(unit.names) == 2
 
 
 def change_randomly(unit, rng, holes):
