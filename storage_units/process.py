@@ -65,7 +65,7 @@ from .storage.identity import (
 from .storage.incarnations import forgetting_operations, incarnations_operations
 from .storage.index_pager import IndexPager
 from .storage.index_pages import PAGES_PREFIX
-from .storage.index_writer import IndexWriter
+from .storage.index_writer import STEP_PAUSE_S, IndexWriter
 from .storage.offline import OfflineStore
 from .storage.posting_file import POSTINGS_PREFIX
 from .storage.recovery import create_journal, recover_store
@@ -75,7 +75,6 @@ from .storage.reserve_file import (
     allocation_operations,
     release_operations,
 )
-from .storage.store import IndexWork
 from .unit import StorageUnit
 from .waiting import PowerLossHandler, WaitingCore
 
@@ -500,8 +499,13 @@ class UnitProcess:
                 task.cancel()
 
     def _check_files(self, core: StorageUnit) -> None:
-        """Run after each new journal file, and periodically."""
+        """Run after each new journal file."""
         self._check_space(core)
+        if self._cache_dropper is not None:
+            # This may start a thread, for which the commit of a new file must not wait.
+            self._loop.call_soon(self._drop_page_cache, core)
+
+    def _drop_page_cache(self, core: StorageUnit) -> None:
         if self._cache_dropper is not None and not self._stopped:
             journal, unit_state = core.store.journal, core.store.unit_state
             self._cache_dropper.poll(journal.first_unfinished, is_upstream=unit_state.is_upstream)
@@ -533,12 +537,14 @@ class UnitProcess:
         index_writer = IndexWriter(core.stream_index, core, self._worker, self.driver)
         pager = IndexPager(core.store.pages, self._worker, self._log)
         while core.store.pages.damage is None:
-            self._check_files(core)
+            # System calls come first: once the pass uses the fast path's state, appends wait.
+            self._check_space(core)
+            self._drop_page_cache(core)
             self._restore_reserve_file()
             effects = core.maintain(self._loop.time())
             self.driver.run(effects)
-            if self._file_indexing is None and (work := await self._next_index(pager)):
-                self._file_indexing = self._spawn(self._update_index_files(pager, work), "index")
+            if self._file_indexing is None and core.store.files.has_index_work:
+                self._file_indexing = self._spawn(self._update_index_files(pager), "index")
             if (self._index_writing is None or self._index_writing.done()) and index_writer.poll():
                 self._index_writing = self._spawn(index_writer.run(), "stream index")
             has_room = core.free_bytes >= settings.journal_file_bytes
@@ -570,28 +576,28 @@ class UnitProcess:
             if progress() != before:
                 return
 
-    async def _next_index(self, pager: IndexPager) -> IndexWork | None:
-        try:
-            return await pager.call(self.core.next_index)
-        except OSError:
-            assert self.core.store.pages.damage is not None, "housekeeping restarts the unit"
-            return None
-
-    async def _update_index_files(self, pager: IndexPager, work: IndexWork | None) -> None:
+    async def _update_index_files(self, pager: IndexPager) -> None:
         """Write and remove index files until none is due.
 
         One file for each housekeeping pass would fall behind fast appends, and the next start would
         then read all the journal files that were left.
         """
-        while work is not None:
-            serial, operations = work
-            if (error := await self._execute(operations)) is not None:
-                self._log(
-                    f"index file of journal file {serial}: {error}; "
-                    "the next start is slower: check the disk"
-                )
-            self.core.index_done(serial, error)
-            work = await self._next_index(pager)
+        files = self.core.store.files
+        try:
+            while True:
+                while await pager.call(files.index_step):
+                    await self.driver.sleep(STEP_PAUSE_S)
+                if (work := files.next_index()) is None:
+                    break
+                serial, operations = work
+                if (error := await self._execute(operations)) is not None:
+                    self._log(
+                        f"index file of journal file {serial}: {error}; "
+                        "the next start is slower: check the disk"
+                    )
+                files.index_done(serial, error)
+        except OSError:
+            assert self.core.store.pages.damage is not None, "housekeeping restarts the unit"
         self._file_indexing = None
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:

@@ -114,7 +114,7 @@ from .repair.scrub import Scrubber
 from .settings import UnitSettings
 from .storage import memory
 from .storage.index import PagedOutError, min_entry_bytes
-from .storage.store import IndexWork, Store
+from .storage.store import Store
 from .storage.stream_index import PostingIndex
 
 if TYPE_CHECKING:
@@ -409,17 +409,6 @@ class StorageUnit:
         self._successor_monitor.set_idle(self.idle)
         self._commits_at_maintenance = journal.commits_done
         return self._finish_event([], now)
-
-    def next_index(self) -> IndexWork | None:
-        """Return the next background work on index files as (serial, operations), or None.
-
-        Call `index_done` when the work has finished, before calling this again.
-        """
-        return self._store.next_index()
-
-    def index_done(self, serial: int, error: OSError | None) -> None:
-        """Record the result of the work from `next_index`. A failure only slows the next start."""
-        self._store.index_done(serial, error)
 
     def _step_deadline(self) -> float | None:
         return self._step_at if self._store.reclaiming or self._store.gaps.can_continue else None

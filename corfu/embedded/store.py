@@ -311,17 +311,17 @@ class LocalStore:
         self._store.reclaim()
 
     def next_index(self) -> tuple[int, tuple[DiskOperation, ...]] | None:
-        """See `Store.next_index`. Call only when everything appended is durable.
+        """See `JournalFiles.next_index`. Call only when everything appended is durable.
 
         An index file records how far offsets were assigned. If it survived a crash that the entries
         did not, offsets that were never acknowledged would be reported lost.
         """
-        work = self._store.next_index()
+        work = self._store.files.next_index()
         return None if work is None else (work[0], tuple(work[1]))
 
     def index_done(self, serial: int, error: OSError | None) -> None:
-        """See `Store.index_done`."""
-        self._store.index_done(serial, error)
+        """See `JournalFiles.index_done`."""
+        self._store.files.index_done(serial, error)
 
     # Reading.
 

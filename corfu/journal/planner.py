@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from itertools import accumulate
 from types import ModuleType
 
 from corfu.journal.files import LARGE_COMMIT_BYTES, JournalStart, LiveFile, Releases, Spares
@@ -57,15 +58,16 @@ _NEW_RUNS_MAX = 4
 """Most runs that releases add between two compact state records, whose space is reserved."""
 
 
-def replace_file(name: str, data: bytes) -> tuple[DiskOperation, ...]:
+def replace_file(name: str, *pieces: bytes) -> tuple[DiskOperation, ...]:
     """Return the operations that replace a file atomically and durably.
 
-    After a crash between them, the file is either unchanged or holds exactly `data`.
+    After a crash between them, the file is either unchanged or holds exactly the joined pieces.
     """
     temporary = f"{name}.tmp"
+    positions = accumulate(map(len, pieces), initial=0)
     return (
         Allocate(temporary, 0),
-        WriteAt(temporary, 0, data),
+        *(WriteAt(temporary, at, piece) for piece, at in zip(pieces, positions, strict=False)),
         Sync(temporary),
         Rename(temporary, name),
         SyncFolder(),
@@ -108,6 +110,8 @@ class Journal:
         self.spare_wanted = self._spares.wanted
         self.spare_failed = self._spares.failed
         self._releases = Releases()
+        self._serial = 0
+        """Equals `tail.serial`, and can be read while the fast path uses `tail`."""
         self._next_serial = start.next_serial
         self._doubt = start.doubt
         self._doubt_serials = start.doubt_serials
@@ -277,12 +281,12 @@ class Journal:
     @property
     def serial(self) -> int:
         """Serial of the current file."""
-        return self.tail.serial
+        return self._serial
 
     @property
     def first_unfinished(self) -> int:
         """Serial of the oldest file that a commit may still write."""
-        return min(self._closing_in_commit or self._closing, default=self.tail.serial)
+        return min(self._closing_in_commit or self._closing, default=self._serial)
 
     @property
     def live(self) -> tuple[int, ...]:
@@ -503,6 +507,7 @@ class Journal:
         assert not self.tail.serial
         opening = sum(record_bytes(len(record.body)) for record in self._opening())
         self._head_bytes = opening + 2 * self._state_bytes_max()
+        self._serial = serial
         self.tail.begin(serial, seed, b"")
         self.tail.position = position
         self._set_limit()
@@ -612,7 +617,7 @@ class Journal:
 
     def _begin_file(self, spare: str) -> None:
         origin = Origin.RECOVERED if self._recovering else Origin.ROTATED
-        serial = self._next_serial
+        serial = self._serial = self._next_serial
         self._next_serial += 1
         header = self._file_header(serial, origin)
         # The name is durable before the first byte with this serial is written. Even after a power

@@ -13,10 +13,11 @@ import struct
 import sys
 from array import array
 from bisect import bisect_left
+from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct, field
 from msgspec.structs import replace
-from xxhash import xxh3_64_intdigest
+from xxhash import xxh3_64, xxh3_64_intdigest
 
 from corfu.types import Digest, EntryId, Incarnation, Offset, UnitId
 
@@ -29,6 +30,7 @@ _DIGEST = struct.Struct("<Q")
 _PREFIX = "index-"
 _NAME = struct.Struct("<QQQ16s")
 _RUN_WORDS = 4
+_PIECE_BYTES = 128 << 10
 
 assert sys.byteorder == "little", "index files hold arrays as they lie in memory"
 
@@ -77,33 +79,55 @@ def index_serial(name: str) -> int | None:
     return int(digits, 16)
 
 
-def encode_index(index: FileIndex, unit: UnitId, incarnation: Incarnation) -> bytes:
-    """Encode an index file."""
-    header = _HEADER.pack(
-        _MAGIC,
-        _VERSION,
-        len(index.names),
-        unit,
-        incarnation,
-        index.serial,
-        index.closed_until,
-        len(index.offsets),
-        len(index.runs),
-    )
-    runs = array("Q", [w for r in index.runs for w in (r.start, r.end, r.step, r.cell)])
-    body = b"".join(
-        (
-            header,
-            index.offsets.tobytes(),
-            index.cells.tobytes(),
-            *(
-                _NAME.pack(offset, name.digest, name.length, name.entry_id)
-                for offset, name in index.names.items()
-            ),
-            runs.tobytes(),
+class IndexEncoder:
+    """Encodes an index file in steps, none of which handles the whole file."""
+
+    def __init__(self) -> None:
+        self._offsets: list[bytes] = []
+        self._cells: list[bytes] = []
+        self._names: list[bytes] = []
+        self._runs: list[bytes] = []
+        self._entry_count = self._name_count = self._run_count = 0
+
+    def add_entries(
+        self, offsets: array[int], cells: array[int], names: Mapping[Offset, EntryName]
+    ) -> None:
+        """Add entries above all earlier ones."""
+        assert len(offsets) == len(cells)
+        self._offsets.append(offsets.tobytes())
+        self._cells.append(cells.tobytes())
+        rows = [_NAME.pack(at, n.digest, n.length, n.entry_id) for at, n in names.items()]
+        self._names.append(b"".join(rows))
+        self._entry_count += len(offsets)
+        self._name_count += len(names)
+
+    def add_runs(self, runs: Sequence[JunkRun]) -> None:
+        """Add junk records, in the order of the journal."""
+        words = [word for run in runs for word in (run.start, run.end, run.step, run.cell)]
+        self._runs.append(array("Q", words).tobytes())
+        self._run_count += len(runs)
+
+    def pieces(
+        self, serial: int, closed_until: Offset, unit: UnitId, incarnation: Incarnation
+    ) -> Iterator[bytes]:
+        """Yield the file in consecutive pieces of about `_PIECE_BYTES`."""
+        owner = unit, incarnation, serial
+        counts = self._entry_count, self._run_count
+        piece = bytearray(
+            _HEADER.pack(_MAGIC, _VERSION, self._name_count, *owner, closed_until, *counts)
         )
-    )
-    return body + _DIGEST.pack(xxh3_64_intdigest(body))
+        digest = xxh3_64()
+        for column in self._offsets, self._cells, self._names, self._runs:
+            column.reverse()
+            while column:
+                # The next piece can then reuse this memory.
+                piece += column.pop()
+                if len(piece) >= _PIECE_BYTES:
+                    digest.update(piece)
+                    yield bytes(piece)
+                    piece.clear()
+        digest.update(piece)
+        yield bytes(piece) + _DIGEST.pack(digest.intdigest())
 
 
 def is_intact(data: bytes) -> bool:

@@ -116,9 +116,9 @@ class UnitLoader:
         store.release_committed()
         store.fresh.clear()
         store.files.drain_finished()
-        while (index := self._index.call(store.next_index)) is not None:
+        while (index := self._index.call(store.files.next_index)) is not None:
             execute_all(self._disk, index[1])
-            store.index_done(index[0], None)
+            store.files.index_done(index[0], None)
         while (allocation := journal.spare_wanted()) is not None:
             execute_all(self._disk, allocation)
             journal.spare_ready()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import itertools
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from types import ModuleType
 
 from corfu.config import BLOCK_OFFSETS
@@ -21,9 +21,8 @@ from corfu.journal.format import (
     journal_name,
     record_bytes,
 )
-from corfu.journal.planner import Journal, replace_file
+from corfu.journal.planner import Journal
 from corfu.messages import Block
-from corfu.ports import DiskOperation, Remove
 from corfu.types import OFFSET_MAX, Digest, EntryId, Epoch, Offset, Range, State
 
 from . import memory
@@ -41,7 +40,7 @@ from .index import (
     held_digest,
     pack_cell,
 )
-from .index_file import JunkRun, encode_index, index_name
+from .index_file import JunkRun
 from .index_pages import IndexPages
 from .journal_files import FileContents, JournalFiles
 from .recent_streams import RecentStreams
@@ -55,9 +54,6 @@ from .records import (
 )
 from .state import UnitState
 from .tentative import ConfirmTo, TentativeEntries, TentativeEntry
-
-IndexWork = tuple[int, Sequence[DiskOperation]]
-"""The serial of a journal file, and the operations that write or remove its index file."""
 
 _RECLAIM_BLOCKS = 8
 """Index blocks dropped per step after a trim: about 6 ms of work in Python."""
@@ -118,6 +114,7 @@ class Store:
         self.gaps = GapSearch(unit_state, index, damage, self.tentative)
         self.files = JournalFiles(
             journal,
+            unit_state,
             pages,
             damage,
             self.memory,
@@ -578,31 +575,6 @@ class Store:
         released = self.files.release_dead()
         self.appended = self.appended or released > 0
         return released
-
-    def next_index(self) -> IndexWork | None:
-        """Return (serial, operations) that write or remove an index file, or None if idle.
-
-        Call `index_done` when the operations have finished, before calling this again.
-        """
-        stale = self.files.next_stale_index()
-        if stale is not None:
-            return stale, (Remove(index_name(stale)),)
-        serial = self.files.next_to_index()
-        if serial is None:
-            return None
-        unit_state = self.unit_state
-        file_index = self.files.file_index(serial, unit_state.closed_until)
-        data = encode_index(file_index, unit_state.unit, unit_state.incarnation)
-        return serial, replace_file(index_name(serial), data)
-
-    def index_done(self, serial: int, error: OSError | None) -> None:
-        """Record the result of `next_index`'s operations. A failure only slows the next start."""
-        if serial in self.files.indexed:
-            self.files.indexed.discard(serial)
-        elif error is None:
-            self.files.index_written(serial)
-        else:
-            self.files.give_up_index(serial)
 
     # Helpers.
 

@@ -183,7 +183,8 @@ def index_trusted_without_its_digest(patch: Patch) -> None:
 
 
 def index_renamed_before_its_fsync(patch: Patch) -> None:
-    patch.setattr(corfu.storage_units.storage.store, "replace_file", without(Sync, replace_file))
+    files = corfu.storage_units.storage.journal_files
+    patch.setattr(files, "replace_file", without(Sync, replace_file))
     index_trusted_without_its_digest(patch)
 
 

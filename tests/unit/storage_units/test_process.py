@@ -303,3 +303,30 @@ def test_journal_of_another_cluster_is_refused() -> None:
     write_identity(disk, replace(read_identity(disk), cluster=ClusterId(b"stranger")))
     with pytest.raises(CorruptionError, match="cluster"):
         Machine(disk).process.start()
+
+
+def test_each_step_of_an_index_file_gets_its_own_turn_of_the_event_loop(monkeypatch):
+    machine, times = Machine(formatted()), []
+
+    async def serve():
+        machine.process.start()
+        await machine.epoch()
+        files = machine.process.core.store.files
+        step = files.index_step
+
+        def timed_step():
+            if has_more := step():
+                times.append(machine.loop.time())
+            return has_more
+
+        monkeypatch.setattr(files, "index_step", timed_step)
+        for offset in range(5):
+            await machine.ask(
+                Write(machine.new_request(), 1, offset, entry_id(offset + 1), 9, bytes(4000))
+            )
+        await machine.replica.sleep(2)
+        assert files.indexed
+        await machine.process.drain()
+
+    machine.loop.run(serve())
+    assert len(set(times)) == len(times) >= 3

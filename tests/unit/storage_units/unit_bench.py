@@ -37,6 +37,7 @@ from corfu.messages import (
 from corfu.storage_units.process import format_unit
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.identity import UnitIdentity, read_identity
+from corfu.storage_units.storage.index_file import FileIndex, IndexEncoder
 from corfu.storage_units.storage.recovery import recover_store
 from corfu.storage_units.unit import StorageUnit
 from corfu.types import (
@@ -308,10 +309,10 @@ class Bench:
     def maintain(self) -> None:
         """Process finished journal files and write their index files, until no work is left."""
         self.run(self.unit.maintain(self.now))
-        while (work := self.unit.next_index()) is not None:
+        while (work := self.unit.store.files.next_index()) is not None:
             serial, operations = work
             execute_all(self.disk, operations)
-            self.unit.index_done(serial, None)
+            self.unit.store.files.index_done(serial, None)
 
     def epoch(self, new: Layout, **marks: int) -> None:
         """Seal the unit and install a layout."""
@@ -422,6 +423,13 @@ class Chain:
 def parallel_unit(number: int) -> Bench:
     """Return a unit of the chain `THREE` that forwards an entry while it syncs it."""
     return Bench.serving(number, THREE, PARALLEL)
+
+
+def encode_index(index: FileIndex, unit: UnitId, incarnation: Incarnation) -> bytes:
+    encoder = IndexEncoder()
+    encoder.add_entries(index.offsets, index.cells, index.names)
+    encoder.add_runs(index.runs)
+    return b"".join(encoder.pieces(index.serial, index.closed_until, unit, incarnation))
 
 
 def with_incarnation(message: Seal, incarnation: bytes) -> Seal:

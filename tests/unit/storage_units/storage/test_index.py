@@ -29,12 +29,12 @@ from corfu.storage_units.storage.index_file import (
     FileIndex,
     JunkRun,
     decode_index,
-    encode_index,
     index_name,
     index_serial,
 )
 from corfu.types import Digest, EntryId, Incarnation, Offset, State, UnitId
 from tests.size import some
+from tests.unit.storage_units.unit_bench import encode_index
 
 UNIT = UnitId(7)
 WRITER = Incarnation(b"incarnation-0001")

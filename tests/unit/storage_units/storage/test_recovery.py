@@ -29,7 +29,7 @@ from corfu.messages import (
 )
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.index import SERIAL_AT
-from corfu.storage_units.storage.index_file import FileIndex, encode_index, index_name
+from corfu.storage_units.storage.index_file import FileIndex, index_name
 from corfu.tools.lab.sim.machine.disk import Crashed
 from corfu.types import JUNK_ID, Digest, Epoch, Incarnation, Offset, Range, State, UnitId
 from tests.size import some
@@ -38,6 +38,7 @@ from tests.unit.storage_units.unit_bench import (
     CLIENT,
     LEADER,
     Bench,
+    encode_index,
     entry_id,
     fill,
     layout,
@@ -452,9 +453,9 @@ def test_index_file_waits_for_a_repair_that_is_not_durable() -> None:
     fields = (stored[3].request, Epoch(1), Offset(3), stored[3].entry_id)
     bench.unit.handle(Forward(*fields, CLIENT, stored[3].entry), head, 0.0)
     bench.unit.maintain(0.0)
-    assert bench.unit.next_index() is None
+    assert bench.unit.store.files.next_index() is None
     bench.commit()
-    assert bench.unit.next_index() is not None
+    assert bench.unit.store.files.next_index() is not None
     bench.maintain()
     bench.start()
     assert bench.unit.store.state(Offset(3)) is State.DATA
@@ -468,10 +469,10 @@ def test_index_file_waits_for_a_trim_that_is_not_durable() -> None:
         bench.give(write(offset, offset + 1, entry=bytes([offset]) * 1000))
     bench.unit.handle(bench.trim_message(5, 10), LEADER, 0.0)
     bench.unit.maintain(0.0)
-    assert bench.unit.next_index() is None
+    assert bench.unit.store.files.next_index() is None
     before = deepcopy(bench.disk)
     bench.commit()
-    assert bench.unit.next_index() is not None
+    assert bench.unit.store.files.next_index() is not None
     bench.disk = before
     bench.start()
     assert bench.unit.store.unit_state.trim_mark == 0

@@ -213,14 +213,14 @@ class UnitWriteJob:
         self._loop.call_later(pause_s, lambda: self._guarded(self._housekeep))
 
     def _index_next(self) -> None:
-        work = None if self._stopped else self._standalone.unit.next_index()
+        work = None if self._stopped else self._standalone.unit.store.files.next_index()
         self._indexing = work is not None
         if work is not None:
             serial, operations = work
             self._worker.background(operations, lambda error: self._indexed(serial, error))
 
     def _indexed(self, serial: int, error: OSError | None) -> None:
-        self._standalone.unit.index_done(serial, error)
+        self._standalone.unit.store.files.index_done(serial, error)
         self._guarded(self._index_next)
 
     def _guarded(self, step: Callable[[], None]) -> None:

@@ -176,10 +176,10 @@ class StandaloneUnit:
     def maintain(self) -> None:
         """Run the maintenance and indexing that a server process does in the background."""
         self.unit.maintain(0.0)
-        while (work := self.unit.next_index()) is not None:
+        while (work := self.unit.store.files.next_index()) is not None:
             serial, operations = work
             execute_all(self.disk, operations)
-            self.unit.index_done(serial, None)
+            self.unit.store.files.index_done(serial, None)
 
     def close_until(self, offset: Offset) -> None:
         """Send a Probe that marks every offset below `offset` as decided."""
