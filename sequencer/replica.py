@@ -42,6 +42,7 @@ from corfu.messages import (
     SLOW_CLIENTS_COUNTER,
     AnyRelayAppend,
     DeclareLoss,
+    EarlyHeartbeat,
     FeaturesAre,
     FindingsAre,
     GetFeatures,
@@ -367,6 +368,7 @@ class ReplicaCore:
             Probed: self._on_probed,
             **dict.fromkeys(members_of(PaxosMessage), self._on_paxos),
             Heartbeat: self._on_heartbeat,
+            EarlyHeartbeat: self._on_heartbeat,
             GetImage: self._paxos.catchup.on_get_image,
             ImagePart: self._on_image_part,
             **self.feature_handler.handlers,
@@ -792,7 +794,7 @@ class ReplicaCore:
 
     def _add_timers(self) -> None:
         timers = self.timers = Timers()
-        self._paxos_timer = timers.add(self._paxos.tick, lambda: self._paxos.deadline)
+        self._paxos_timer = timers.add(self._tick_paxos, lambda: self._paxos.deadline)
         # Early, so that probes are sent with a heartbeat and an idle cluster wakes once for both.
         self._probes_timer = timers.add(
             self._probe, lambda: self._prober.deadline(every=self._probes_every), early=True
@@ -803,6 +805,12 @@ class ReplicaCore:
         self._waiters_timer = timers.add(
             self._redirect_waiters, lambda: self._leader_waiters.deadline
         )
+
+    def _tick_paxos(self, now: float) -> None:
+        if self._paxos.leads and now >= self._paxos.heartbeat_sent_at + self._settings.probe_s:
+            # Heartbeats and probes then have the same interval, and would never meet by themselves.
+            self._prober.advance_round(now)
+        self._paxos.tick(now)
 
     def new_stream_start(self) -> Offset:
         """See `HandlerContext`."""

@@ -165,6 +165,14 @@ class Heartbeat(PaxosMessage, frozen=True):
     applied_hash: tuple[AppliedHash, ...] = ()
 
 
+@numbered(600, Role.SERVER)
+class EarlyHeartbeat(Heartbeat, frozen=True):
+    """A `Heartbeat` that an idle leader sends before one is due, to confirm that it leads.
+
+    The leader misses no replica and no unit, so the receiver need not probe the units.
+    """
+
+
 @numbered(104, Role.SERVER)
 class HeartbeatAck(PaxosMessage, frozen=True):
     """Reply to `Heartbeat`: the sender's promised ballot is exactly `ballot`.

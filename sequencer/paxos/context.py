@@ -157,8 +157,8 @@ class PaxosContext:
         self.leader_heard_at = now
         self.waits_longer = False
         """Whether this follower uses the longer idle timeout, and has told the leader so."""
-        self.leader_overdue = False
-        """Whether the idle leader's heartbeat is late, so that this replica may soon take over."""
+        self.leader_is_idle = False
+        """Whether the leader misses no replica and no unit, and its heartbeat is not overdue."""
         self.timeout_at = now + settings.election_s_max
         self.round_seen = self.acceptor.promised.round
         self._promise_durable_at = 0

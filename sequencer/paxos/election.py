@@ -68,10 +68,11 @@ class Election:
     def _missed_at(self) -> float:
         """When an idle leader's heartbeat is overdue, which is well before an election."""
         context = self._context
-        if not context.waits_longer or context.leader_overdue:
+        if not context.leader_is_idle:
             return math.inf
         settings = context.settings
-        return context.leader_heard_at + settings.long_pause_s + settings.heartbeat_s
+        pause_s = settings.long_pause_s if context.waits_longer else settings.pause_s
+        return context.leader_heard_at + pause_s + settings.heartbeat_s
 
     def tick(self, now: float) -> None:
         """Start an election attempt, or retransmit the current attempt's requests."""
@@ -86,9 +87,9 @@ class Election:
                     # Rule `elections-wait-for-disks`. The replies wait for no disk.
                     self._send_pre_votes()
             if now >= self._missed_at:
-                context.leader_overdue = True
+                context.leader_is_idle = False
             return
-        context.waits_longer = False
+        context.waits_longer = context.leader_is_idle = False
         context.timeout_at = now + context.random_timeout()
         if context.diverged_at is not None:
             # It only waits for Expelled, which is the reply to a PreVote after its replacement.

@@ -20,6 +20,7 @@ from corfu.messages import (
     Catchup,
     Chosen,
     Diverged,
+    EarlyHeartbeat,
     Expelled,
     HashedAccept,
     Heartbeat,
@@ -163,6 +164,7 @@ class PaxosNode:
             Accepted: self._on_accepted,
             Nack: self._on_nack,
             Heartbeat: self._on_heartbeat,
+            EarlyHeartbeat: self._on_heartbeat,
             HeartbeatAck: self._on_heartbeat_ack,
             Catchup: self._catchup.on_catchup,
             TakeOver: self._on_take_over,
@@ -270,6 +272,11 @@ class PaxosNode:
         return self._term.confirmed_round
 
     @property
+    def heartbeat_sent_at(self) -> float:
+        """When this replica last sent a heartbeat."""
+        return self._term.round_at
+
+    @property
     def deadline(self) -> float:
         """When `tick` must run next."""
         in_term = self._context.phase in TERM_PHASES
@@ -278,9 +285,7 @@ class PaxosNode:
     @property
     def follows_idle_leader(self) -> bool:
         """Whether this replica follows an idle leader, which misses no replica and no unit."""
-        context = self._context
-        idle = context.waits_longer and not context.leader_overdue
-        return idle and self.phase is PaxosPhase.FOLLOWING
+        return self._context.leader_is_idle and self.phase is PaxosPhase.FOLLOWING
 
     def lacks_leader(self, now: float) -> bool:
         """Return True if no other replica is known to lead at the moment."""
@@ -553,7 +558,8 @@ class PaxosNode:
                 return
             self.observe_ballot(message.ballot, now)
             context.raise_promise(message.ballot)
-        self.observe_leader(message.replica, now, waits_longer=self._leader_is_idle(message, now))
+        self.observe_leader(message.replica, now, waits_longer=self._follows_pause(message, now))
+        context.leader_is_idle = context.waits_longer or isinstance(message, EarlyHeartbeat)
         self._catchup.learn_from_heartbeat(message, now)
         # An acceptor in doubt may have forgotten a higher promise, so it acknowledges no leader.
         if context.may_vote:
@@ -584,7 +590,7 @@ class PaxosNode:
             return False
         return now - since >= HUNG_S
 
-    def _leader_is_idle(self, heartbeat: Heartbeat, now: float) -> bool:
+    def _follows_pause(self, heartbeat: Heartbeat, now: float) -> bool:
         """Return True if the gap since the previous heartbeat shows that the leader is idle."""
         settings, last = self._context.settings, self._last_heartbeat
         if last is not None and heartbeat.ballot == last[0] and heartbeat.round <= last[1]:
@@ -621,10 +627,11 @@ class PaxosNode:
     def observe_leader(self, replica: ReplicaId, now: float, *, waits_longer: bool) -> None:
         """Reset the election timeout, to the longer idle timeout if `waits_longer` is set."""
         context = self._context
+        was_idle = context.leader_is_idle and context.leader == replica
         context.leader = replica
         context.leader_heard_at = now
         context.waits_longer = waits_longer
-        context.leader_overdue = False
+        context.leader_is_idle = waits_longer or was_idle
         if context.phase is PaxosPhase.PRE_VOTING:
             context.phase = PaxosPhase.FOLLOWING
             self._election.attempt = None

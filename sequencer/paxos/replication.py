@@ -10,10 +10,14 @@ Once the term's no-op is applied, `PaxosNode` emits `TermStarted`. The process t
 
 from __future__ import annotations
 
+import math
+
+from corfu.cluster.features import ClusterFeature
 from corfu.cluster.layout import Replica
 from corfu.messages import (
     Accept,
     Accepted,
+    EarlyHeartbeat,
     Heartbeat,
     HeartbeatAck,
     OpenSlot,
@@ -66,13 +70,14 @@ class PaxosTerm:
         self.confirmed_round = 0
         """The latest heartbeat round that a majority has acknowledged."""
         self._heartbeat_at = 0.0
-        self._round_at = 0.0
+        self.round_at = 0.0
+        """When the latest heartbeat was sent."""
         self._unanswered: dict[int, float] = {}
         """The send times of recent heartbeats that some follower has not acknowledged."""
         self._round_trip_s = 0.0
         """The heartbeat round-trip time to the slowest follower."""
-        self._idle = False
-        """Whether all followers are up to date, so that heartbeats may be less frequent."""
+        self._pause_until = -math.inf
+        """When the next heartbeat is due while all followers are up to date, or minus infinity."""
         self._waiting_longer: set[ReplicaId] = set()
         """Followers whose latest acknowledgement announced the longer idle timeout."""
         self._acked_round: dict[ReplicaId, int] = {}
@@ -89,27 +94,15 @@ class PaxosTerm:
     @property
     def deadline(self) -> float:
         """When the next heartbeat is due."""
-        if not self._idle:
-            return self._heartbeat_at
-        settings, probe_overdue_since = self._context.settings, self._node.host.probe_overdue_since
-        pause_s = settings.pause_s
-        if all(each.id in self._waiting_longer for each in self._context.others):
-            # Every follower has acknowledged the latest heartbeat and announced the longer timeout.
-            # Even on a slow network there must be time to retransmit a lost heartbeat.
-            longest_s = settings.election_s_min + settings.extra_wait_s
-            longest_s -= self._round_trip_s + _REPEATS * settings.heartbeat_s
-            pause_s = max(pause_s, min(settings.long_pause_s, longest_s))
-        due = self._round_at + pause_s
-        if self._unanswered:
-            # The heartbeat may have been lost.
-            due = min(
-                due, min(self._unanswered.values()) + self._round_trip_s + settings.heartbeat_s
-            )
-        if probe_overdue_since is not None:
-            # A unit is overdue, and the followers' acknowledgements report whether they miss it
-            # too.
-            due = min(due, probe_overdue_since + settings.heartbeat_s)
-        return max(due, self._heartbeat_at)
+        return max(self._idle_until, self._heartbeat_at)
+
+    @property
+    def _idle_until(self) -> float:
+        """When an idle leader must send a heartbeat; minus infinity if it is not idle."""
+        if (overdue_since := self._node.host.probe_overdue_since) is None:
+            return self._pause_until
+        # The followers' acknowledgements report whether they miss the overdue unit too.
+        return min(self._pause_until, overdue_since + self._context.settings.heartbeat_s)
 
     def begin(self, attempt: ElectionAttempt, now: float) -> None:
         """Begin a term with the promises of a majority."""
@@ -125,6 +118,7 @@ class PaxosTerm:
         self._catchup_targets = {}
         self._unanswered = {}
         self._round_trip_s = 0.0
+        self._pause_until = -math.inf
         self._acked_at = dict.fromkeys(attempt.promises, now)
         self.send_heartbeat(now)
         self.recover_slots(now)
@@ -247,9 +241,9 @@ class PaxosTerm:
         return self._proposals.overtaken(self._context.applied)
 
     def _propose_value(self, value: bytes, done: ProposalCallback | None, now: float) -> Slot:
-        if self._idle:
+        if self._pause_until > -math.inf:
             # Followers learn from heartbeats what was chosen.
-            self._idle = False
+            self._pause_until = -math.inf
             self._heartbeat_at = now + self._context.settings.heartbeat_s
         proposal = self._proposals.add(value, done, now)
         self._send_accept(proposal.slot, value, frozenset(), now)
@@ -304,8 +298,10 @@ class PaxosTerm:
     def send_heartbeat(self, now: float) -> None:
         """Send a heartbeat now. Its round is confirmed once a majority acknowledges it."""
         context = self._context
+        is_upgraded = context.learner.directory.is_enabled(ClusterFeature.RELEASE_0_7)
+        kind = EarlyHeartbeat if is_upgraded and now < self._idle_until else Heartbeat
         self.heartbeat_round += 1
-        self._round_at = now
+        self.round_at = now
         if not self._proposals:
             # Only `tick` retransmits a lost Accept, so rounds that clients trigger must not delay
             # it.
@@ -315,7 +311,7 @@ class PaxosTerm:
             self._unanswered[self.heartbeat_round] = now
             # Bound the memory used while a follower is down.
             self._unanswered.pop(self.heartbeat_round - _UNANSWERED_MAX, None)
-        heartbeat = Heartbeat(
+        heartbeat = kind(
             context.request(),
             context.id,
             context.incarnation,
@@ -365,9 +361,24 @@ class PaxosTerm:
                 self._node.host.on_confirmed(now)
         for round_ in [each for each in self._unanswered if each <= rounds[-1]]:
             del self._unanswered[round_]
+        self._pause_until = self._end_of_pause()
+
+    def _end_of_pause(self) -> float:
+        context, settings, others = self._context, self._context.settings, self._context.others
         # Idle: all followers have applied everything, so the next heartbeat carries no news.
-        self._idle = (
-            context.phase is PaxosPhase.LEADING
-            and not self._proposals
-            and all(self._acked_applied.get(each.id) == context.applied for each in context.others)
-        )
+        if (
+            context.phase is not PaxosPhase.LEADING
+            or self._proposals
+            or any(self._acked_applied.get(each.id) != context.applied for each in others)
+        ):
+            return -math.inf
+        pause_s = settings.pause_s
+        if all(each.id in self._waiting_longer for each in others):
+            # Every follower has acknowledged the latest heartbeat and announced the longer timeout.
+            # Even on a slow network there must be time to retransmit a lost heartbeat.
+            longest_s = settings.election_s_min + settings.extra_wait_s
+            longest_s -= self._round_trip_s + _REPEATS * settings.heartbeat_s
+            pause_s = max(pause_s, min(settings.long_pause_s, longest_s))
+        # An unanswered heartbeat may have been lost.
+        lost_at = min(self._unanswered.values(), default=math.inf) + self._round_trip_s
+        return min(self.round_at + pause_s, lost_at + settings.heartbeat_s)

@@ -578,11 +578,10 @@ class Prober:
     @property
     def probe_overdue_since(self) -> float | None:
         """The earliest time from which a probe reply is overdue; None if none is pending."""
-        late = (
-            each.silent_since + self._tracker.latency_s(each.unit.id)
-            for each in self._pending.values()
-        )
-        return min(late, default=None)
+        if not self._pending:
+            return None
+        latency_s = self._tracker.latency_s
+        return min([each.silent_since + latency_s(each.unit.id) for each in self._pending.values()])
 
     def tick(self, state: ReplicaState, now: float, *, every: int = 1) -> None:
         """Send the probes that are due. Also call this whenever the replica is awake anyway.
@@ -624,6 +623,10 @@ class Prober:
                 # Exponential backoff: each pause is as long as all earlier ones together.
                 pending.again_at = now + max(now - pending.at, self._settings.heartbeat_s)
                 self._send(pending, state, now)
+
+    def advance_round(self, now: float) -> None:
+        """Make the next round due now."""
+        self._due_at = min(self._due_at, now)
 
     def announce_window(self, state: ReplicaState) -> None:
         """Tell the heads of a new window, because a chain that gets only Fills sees no token.
