@@ -101,6 +101,8 @@ class SuccessorMonitor:
 
     def ping_if_nearly_due(self, now: float) -> list[Effect]:
         """Start the next round early if it is almost due, since the process is awake anyway."""
+        if not self._successors:
+            return []
         early_s = _EARLY_FRACTION * (self._next_round_at - self._last_round_at)
         return [] if now < self._next_round_at - early_s else self._ping_all(now)
 

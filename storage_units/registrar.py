@@ -200,13 +200,11 @@ class Registrar:
         # A spare gets no layouts, so only registrations tell it of new replicas.
         again_s = min(settings.register_again_s, math.inf if member else LAYOUT_POLL_S / 2)
         known = {*self._candidates()}
-        while driver.now() - since < again_s and known.issuperset(self._replicas()):
-            await driver.sleep_coalesced(settings.register_s)
-            probed = probed_at()
-            if driver.now() - (since if probed is None else max(since, probed)) >= (
-                settings.unprobed_s
-            ):
+        while known.issuperset(self._replicas()):
+            unprobed_at = max(since, probed_at() or since) + settings.unprobed_s
+            if (left_s := min(unprobed_at, since + again_s) - driver.now()) <= 0:
                 return
+            await driver.sleep_coalesced(max(left_s, settings.register_s))
 
     def _registered_with_all(self) -> bool:
         """Return True if every replica has replied, or the time to try them all has passed."""

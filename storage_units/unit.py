@@ -628,8 +628,9 @@ class StorageUnit:
         # The leader queries and settles damage repeatedly until none is reported. Advance the
         # search first, so that a reply between two steps does not suggest that all damage was
         # found.
-        self._store.gaps.step()
-        self._step_timer.move()
+        if self._store.gaps.can_continue:
+            self._store.gaps.step()
+            self._step_timer.move()
         effects: list[Effect] = []
         mark, own_mark = _trim_mark_in(message), self._store.unit_state.trim_mark
         # Followers of quiet streams first learn how far nothing has arrived for them. After the

@@ -247,7 +247,11 @@ class ControlHandler:
         """Handle a Probe. The reply is ordered, so a unit with a hung disk does not seem alive."""
         context = self._context
         unit_state, store = context.unit_state, context.store
-        if store.has_trim_room():
+        has_higher_mark = (
+            message.trim_mark > unit_state.trim_mark
+            or message.closed_until > unit_state.closed_until
+        )
+        if has_higher_mark and store.has_trim_room():
             store.raise_marks(message.trim_mark, message.closed_until)
         unit_state.window_end = max(unit_state.window_end, message.window_end)
         probed = Probed(
@@ -277,6 +281,8 @@ class ControlHandler:
         value.
         """
         unit_state, damage = self._context.unit_state, self._context.store.damage
+        if not (damage.unknown or damage.offsets):
+            return False
         heads = [position for position in unit_state.chain_positions if position.previous is None]
         if damage.unknown and heads:
             return True
