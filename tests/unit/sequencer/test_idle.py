@@ -6,9 +6,11 @@ import asyncio
 import itertools
 import random
 import statistics
+from collections import Counter
 
 import pytest
 
+from corfu.cluster.features import ClusterFeature
 from corfu.messages import GetTail, Heartbeat, Message, PreVote, Probe
 from corfu.runtime.driver import Driver
 from corfu.sequencer import process
@@ -91,7 +93,7 @@ def test_leader_is_idle_no_longer_than_a_follower_of_an_older_version_knows(
     pump, number = settled()
     follower = min(pump.nodes.keys() - {number})
     # It never uses the longer timeout, and reports its view of the units in every reply.
-    monkeypatch.setattr(pump.core(follower).paxos, "_leader_is_idle", lambda *_: False)
+    monkeypatch.setattr(pump.core(follower).paxos, "_follows_pause", lambda *_: False)
     pump.run(1.0)
     found = pauses(pump, 10.0)
     assert SETTINGS.heartbeat_s < max(found) < SETTINGS.pause_s + 0.001
@@ -149,7 +151,7 @@ def test_single_command_of_an_idle_leader_makes_no_follower_probe() -> None:
     pump, number = settled()
     accept_one_window(pump, number)
     pump.run(1.0)
-    assert {source for _, source, message in pump.sent if isinstance(message, Probe)} == {number}
+    assert probers(pump) == {number}
 
 
 def test_leader_that_dies_after_a_single_command_is_replaced_within_the_timeout() -> None:
@@ -162,14 +164,70 @@ def test_leader_that_dies_after_a_single_command_is_replaced_within_the_timeout(
         assert pump.now - killed_at < SETTINGS.election_s_max
 
 
-def test_idle_cluster_sends_little() -> None:
+def confirm_often(pump: ReplicaCluster, number: int, seconds: float) -> None:
+    """Let time pass, while a client asks for a confirmed tail every 20 ms."""
+    for _ in range(round(seconds / 0.02)):
+        pump.deliver(number, GetTail(pump.request(), linearizable=True))
+        pump.run(0.02)
+
+
+def probers(pump: ReplicaCluster) -> set[int]:
+    return {source for _, source, message in pump.sent if isinstance(message, Probe)}
+
+
+def upgraded(seed: int = 3) -> tuple[ReplicaCluster, int]:
+    pump, number = settled(seed)
+    for each in pump.nodes:
+        pump.core(each).directory.enable(ClusterFeature.RELEASE_0_7)
+    return pump, number
+
+
+def test_confirmed_reads_make_no_follower_probe_until_the_leader_misses_a_unit() -> None:
+    pump, number = upgraded()
+    confirm_often(pump, number, 1.0)
+    assert probers(pump) == {number}
+    pump.silent_units.add(pump.core(1).state.active.units[0].id)
+    confirm_often(pump, number, SETTINGS.probe_s + 2 * SETTINGS.heartbeat_s)
+    assert probers(pump) == pump.nodes.keys()
+
+
+def test_followers_probe_before_they_replace_a_leader_that_confirmed_reads() -> None:
+    pump, number = upgraded()
+    confirm_often(pump, number, 1.0)
+    pump.kill(number)
+    pump.sent.clear()
+    pump.run_until(lambda: probers(pump) == pump.nodes.keys() - {number})
+    assert elections(pump) == 0
+
+
+def test_early_heartbeats_wait_for_the_upgrade() -> None:
+    pump, number = settled()
+    confirm_often(pump, number, 0.2)
+    assert {type(each) for _, _, each in pump.sent if isinstance(each, Heartbeat)} == {Heartbeat}
+
+
+@pytest.mark.parametrize("delay_s", [0.0, 0.08, 0.16, 0.24])
+def test_idle_cluster_sends_little_and_only_its_leader_needs_a_timer(monkeypatch, delay_s) -> None:
+    ticks, tick = Counter(), Driver._tick
+
+    def counted_tick(driver):
+        ticks[driver.address] += 1
+        tick(driver)
+
     async def steps(world: World) -> None:
-        await leader(world)
+        host, (log, call) = await leader(world), await client(world)
+        await asyncio.sleep(3.0 + delay_s)
+        # This round shifts the heartbeats against the probes.
+        await call(log.tail())
         await asyncio.sleep(3.0)
+        ticks.clear()
         before = world.network.counters.sent
         await asyncio.sleep(10.0)
-        assert (world.network.counters.sent - before) / 10.0 < 75
+        assert (world.network.counters.sent - before) / 10.0 < 68
+        assert 3 < ticks.pop(host.address) / 10.0 < 3.7
+        assert all(ticks[each.address] / 10.0 < 0.5 for each in (*world.replicas, *world.units))
 
+    monkeypatch.setattr(Driver, "_tick", counted_tick)
     in_world(steps, chains=2, units_per_chain=3)
 
 
