@@ -69,7 +69,7 @@ CHECKS: tuple[Callable[[ClusterStatus], Iterable[Problem]], ...] = (
     services.expected_service_problems,
     gateways.gateway_problems,
     gateways.topic_problems,
-    gateways.certificate_remarks,
+    gateways.certificate_problems,
     _exposure_problems,
     archive.archive_problems,
     archive.archive_remarks,

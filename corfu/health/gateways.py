@@ -60,11 +60,13 @@ def topic_problems(status: ClusterStatus) -> Iterator[Problem]:
             yield Problem(ProblemCode.TOPIC_COPIES, f"topic {name}", text, remedy)
 
 
-def certificate_remarks(status: ClusterStatus) -> Iterator[Problem]:
+def certificate_problems(status: ClusterStatus) -> Iterator[Problem]:
     """Report each certificate that expires soon or has expired."""
     for listener, expires_s in status.leader_findings.certificates:
         if (left_s := expires_s - status.unix_time) < EXPIRY_WARNING_S:
-            when = f"expires in {duration_text(left_s)}" if left_s > 0 else "has expired"
+            code, when = ProblemCode.CERTIFICATE_EXPIRED, "has expired"
+            if left_s > 0:
+                code, when = ProblemCode.CERTIFICATE_EXPIRING, f"expires in {duration_text(left_s)}"
             text = f"the certificate of the gateway at {listener} {when}"
             remedy = "renew its files. If you have, the gateway's log says why it cannot load them"
-            yield Problem(ProblemCode.CERTIFICATE_EXPIRING, f"listener {listener}", text, remedy)
+            yield Problem(code, f"listener {listener}", text, remedy)

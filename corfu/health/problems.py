@@ -98,6 +98,7 @@ class ProblemCode(enum.Enum):
     EXPOSED = _DEGRADED, "Other machines can reach a process without keys or TLS."
     VERSION_UNSUPPORTED = _DEGRADED, "A server is more than one release behind."
     UPGRADE_PENDING = _NOTE, "The features of this release are not enabled."
+    CERTIFICATE_EXPIRED = _DEGRADED, "A gateway's certificate has expired."
     CERTIFICATE_EXPIRING = _NOTE, "A gateway's certificate expires within 14 days."
     LIMIT_NEAR = _NOTE, "The cluster has nearly reached a hard limit."
     STATUS_INCOMPLETE = _DEGRADED, "A replica has not answered all requests for the status."
@@ -115,11 +116,17 @@ class ProblemCode(enum.Enum):
 
 TOLERATED_BY_RESTARTS = tuple(
     each.label
-    for each in (ProblemCode.OFFSETS_LOST, ProblemCode.EXPOSED, ProblemCode.DISK_DEGRADED)
+    for each in (
+        ProblemCode.OFFSETS_LOST,
+        ProblemCode.EXPOSED,
+        ProblemCode.DISK_DEGRADED,
+        ProblemCode.CERTIFICATE_EXPIRED,
+    )
 )
 """The problems that waiting does not end, and during which no server or copy is missing.
 
-Lost offsets do not come back. Adding keys or TLS, or replacing a slow disk, itself needs a restart.
+Lost offsets do not come back. Adding keys or TLS, or replacing a slow disk, itself needs a restart,
+and so may a new certificate.
 """
 
 

@@ -17,6 +17,7 @@ from corfu.types import Address
 
 from .context import Handler
 
+K = TypeVar("K")
 T = TypeVar("T")
 
 
@@ -24,19 +25,21 @@ class CertificateList:
     """The expiry that each TLS listener has reported. If there are too many, the earliest ones."""
 
     def __init__(self) -> None:
-        self._reports: dict[str, tuple[int, float]] = {}
+        self._reports: dict[tuple[str, Address], tuple[int, float]] = {}
+        """By listener and sender, because gateways behind a load balancer share their address."""
 
-    def on_report(self, message: ReportCertificate, _sender: Address, now: float) -> None:
+    def on_report(self, message: ReportCertificate, sender: Address, now: float) -> None:
         """Store a report, unless its listener's name is invalid."""
         name = message.listener
         if is_valid_text(name):
-            self._reports = _recent(self._reports, now) | {name: (message.expires_s, now)}
+            self._reports = _recent(self._reports, now) | {(name, sender): (message.expires_s, now)}
             if len(self._reports) > REPORTS_MAX:
                 del self._reports[max(self._reports, key=self._reports.__getitem__)]
 
     def recent(self, now: float) -> tuple[tuple[str, int], ...]:
-        """Return each listener that has reported recently, with its expiry."""
-        return tuple(sorted((name, each[0]) for name, each in _recent(self._reports, now).items()))
+        """Return each listener that has reported recently, with its earliest expiry."""
+        reports = ((name, each[0]) for (name, _), each in _recent(self._reports, now).items())
+        return tuple(sorted(dict(sorted(reports, reverse=True)).items()))
 
 
 class LoginCounterList:
@@ -62,7 +65,7 @@ def is_valid_text(text: str) -> bool:
     return text.isprintable() and len(text.encode()) <= REPORT_TEXT_BYTES_MAX
 
 
-def _recent(reports: dict[str, tuple[T, float]], now: float) -> dict[str, tuple[T, float]]:
+def _recent(reports: dict[K, tuple[T, float]], now: float) -> dict[K, tuple[T, float]]:
     return {name: each for name, each in reports.items() if each[1] > now - REPORT_VALID_S}
 
 

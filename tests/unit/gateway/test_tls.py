@@ -81,6 +81,13 @@ def test_leader_keeps_the_earliest_valid_reports_until_they_are_stale():
     assert listed.recent(REPORT_VALID_S) == ()
 
 
+def test_gateways_with_one_address_are_listed_with_the_earliest_expiry():
+    listed = CertificateList()
+    for host, expires_s in (("a", 9), ("b", 5), ("c", 7)):
+        listed.on_report(ReportCertificate(1, "balancer:1", expires_s), Address(host, 1), 0)
+    assert listed.recent(1) == (("balancer:1", 5),)
+
+
 def test_leader_lists_a_limited_number_of_recent_login_reports():
     listed = LoginCounterList()
     for name in ("a\n", "x" * 301, *map(str, range(REPORTS_MAX + 1))):
