@@ -72,11 +72,11 @@ async def check_ready(call: AdminCall) -> AdminResponse:
 
 
 async def _fail_during_outages(call: AdminCall, ignored: Iterable[ProblemCode]) -> AdminResponse:
-    await call.service.catalog.catch_up()
     if codes := (await call.service.health.outages()).difference(ignored):
         # The caller has no token, so it learns no addresses.
         labels = ", ".join(sorted(each.label for each in codes))
         raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, f"{labels}: see corfu status")
+    await call.service.catalog.catch_up()
     return AdminResponse(b"ok", {"content-type": "text/plain"})
 
 

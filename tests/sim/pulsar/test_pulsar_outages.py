@@ -257,3 +257,14 @@ async def test_concurrent_health_requests_share_one_status(scenario, monkeypatch
     monkeypatch.setattr(health, "collect_status", collect)
     assert await asyncio.gather(*(probes(site) for _ in range(10))) == [[200, 200]] * 10
     assert collect.await_count == 1
+
+
+@outage_test(replicas=3)
+async def test_health_fails_quickly_without_a_majority(scenario):
+    site = await Site.open(scenario)
+    for host in scenario.replicas:
+        if not host.process.core.leads:
+            host.kill()
+    await asyncio.sleep(5)
+    async with asyncio.timeout(5):
+        assert await probes(site) == [503, 503]
