@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
+import resource
 import signal
 import socket
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass
 
 import corfu
@@ -37,6 +38,9 @@ STOP_S_MAX = 5.0
 
 _KEEPALIVE_S = 300
 _HANDSHAKE_S = 30.0
+_ACCEPT_TASK = "accept connections"
+_SPARE_FILES = 4
+"""A gateway with fewer free descriptors is at its limit, although a connection has just ended."""
 
 
 class ListenError(CorfuError):
@@ -143,15 +147,41 @@ class GatewayProcess:
             context.reload()
 
 
-async def report_certificates(log: LogClient, listeners: Mapping[str, TlsContext | None]) -> None:
-    """Report the expiry of each listener's certificate to the leader, until cancelled."""
+async def monitor_listeners(
+    log: LogClient, listeners: Mapping[str, TlsContext | None], connections_max: int
+) -> None:
+    """Report the certificates' expiry, and a lack of room for connections, until cancelled."""
     endpoint, cluster = log.endpoint, log.internals.backend.cluster
     while True:
+        if (obstacle := accept_obstacle(connections_max)) is None:
+            log.tasks.succeeded(_ACCEPT_TASK)
+        elif log.tasks.failed(_ACCEPT_TASK, obstacle) == 1:
+            LOG.warning("cannot %s: %s", _ACCEPT_TASK, obstacle)
         for name, tls in listeners.items():
             if tls is not None and tls.expires_s is not None and cluster.leader is not None:
                 report = ReportCertificate(endpoint.new_request(), name, tls.expires_s)
                 endpoint.send(cluster.leader, report)
         await endpoint.sleep(REPORT_INTERVAL_S)
+
+
+def accept_obstacle(connections_max: int) -> str | None:
+    """Return why this process has no room for new connections, or None.
+
+    Neither uvloop nor Granian reports a failed `accept`, or the number of its connections. A new
+    file gets the lowest free descriptor, so all lower ones are in use.
+    """
+    with ExitStack() as files:
+        try:
+            spare = [files.enter_context(socket.socket()) for _ in range(_SPARE_FILES)]
+        except OSError as error:
+            limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+            return (
+                f"{error.strerror} (the limit is {limit:,}): raise it, or find the clients that "
+                "keep connections open"
+            )
+        if spare[-1].fileno() < connections_max:
+            return None
+    return f"it has about {connections_max:,}, which is the limit: add a gateway, or close some"
 
 
 def wall_ms() -> int:

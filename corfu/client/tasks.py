@@ -14,9 +14,15 @@ _REPORTED_FAILURES = 2
 _EXPIRY_S = 90.0
 """The failure of a task that no longer runs here is reported for this long."""
 
+_RETRY_GAP_S = 15.0
+"""A client that cannot continue repeats its request within this time, including the timeout."""
+
 
 class _Task(Struct):
-    """A task without progress `since` a time. It is reported `until` another, unless that is 0."""
+    """A task without progress `since` a time. It is reported `until` another, unless that is 0.
+
+    `failed_at` is set for clients' requests, whose age ends at their last failure.
+    """
 
     since: float
     until: float = 0.0
@@ -24,6 +30,10 @@ class _Task(Struct):
     obstacle: str = ""
     cause: str | None = None
     position: object = None
+    failed_at: float | None = None
+
+    def age_s(self, now: float) -> float:
+        return (now if self.failed_at is None else self.failed_at) - self.since
 
 
 class TaskTracker:
@@ -43,8 +53,9 @@ class TaskTracker:
         """The task that has made no progress for longest."""
         if not (tasks := self._unexpired()):
             return None
-        name, task = min(tasks.items(), key=lambda each: each[1].since)
-        return UnfinishedTask(name, int(self._now() - task.since), task.obstacle[:ARCHIVE_TEXT_MAX])
+        now = self._now()
+        name, task = max(tasks.items(), key=lambda each: each[1].age_s(now))
+        return UnfinishedTask(name, int(task.age_s(now)), task.obstacle[:ARCHIVE_TEXT_MAX])
 
     @property
     def current(self) -> str:
@@ -82,6 +93,16 @@ class TaskTracker:
         if task.failures == _REPORTED_FAILURES:
             self.warn(f"{name}: {error}")
         return task.failures
+
+    def request_failed(self, name: str, error: Exception | str) -> None:
+        """Record that a client's request has failed through no fault of that client.
+
+        The successes of other requests prove nothing, so the task lasts while failures repeat.
+        """
+        now = self._now()
+        before = self._tasks.get(name)
+        since = before.since if before is not None and now < before.until else now
+        self._tasks[name] = _Task(since, now + _RETRY_GAP_S, obstacle=str(error), failed_at=now)
 
     def succeeded(self, name: str) -> None:
         """Record that a task has finished."""

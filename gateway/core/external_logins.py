@@ -41,6 +41,7 @@ TOKEN_LOGIN_S_MAX = 3600.0
 """A client must present its token again after this time, in case the issuer has removed its key."""
 
 _LOGGED_NAMES_MAX = 10_000
+_JWKS_TASK = "load the JWKS of an OAuth issuer"
 
 LoginMethod = Literal["token", "certificate"]
 
@@ -131,6 +132,13 @@ class ExternalAuthenticator:
     async def _report(self, gateway: str) -> None:
         endpoint, cluster = self._log.endpoint, self._log.internals.backend.cluster
         while True:
+            # Without a key, all tokens of that issuer are refused.
+            caches = (each.jwks for each in self._settings.verifiers)
+            empty = next((each for each in caches if each.last_error and not each.keys), None)
+            if empty is None:
+                self._log.tasks.succeeded(_JWKS_TASK)
+            else:
+                self._log.tasks.failed(_JWKS_TASK, f"{empty.issuer}: {empty.last_error}")
             if cluster.leader is not None:
                 report = ReportLogins(endpoint.new_request(), gateway, self.counters())
                 endpoint.send(cluster.leader, report)

@@ -86,7 +86,7 @@ class JwksCache:
         """`read` returns the JWKS or raises OSError. It is called every `refresh_s` seconds."""
         self.keys: list[IssuerKey] = []
         self.last_error: str | None = None
-        self._issuer = issuer
+        self.issuer = issuer
         self._read = read
         self._refresh_s = refresh_s
         self._is_requested = asyncio.Event()
@@ -129,11 +129,11 @@ class JwksCache:
             problem = str(error)
         ids = [each.id for each in self.keys]
         if problem is None and (self.last_error or ids != before):
-            LOG.info("loaded the JWKS of %s, with the key ids %.500s", self._issuer, ids)
+            LOG.info("loaded the JWKS of %s, with the key ids %.500s", self.issuer, ids)
         elif problem not in (None, self.last_error):
             LOG.warning(
                 "cannot load the JWKS of %s (keys still in use: %d): %s",
-                self._issuer,
+                self.issuer,
                 len(ids),
                 problem,
             )

@@ -18,6 +18,9 @@ LOG = GATEWAY_LOG
 POLL_INTERVAL_S = 0.25
 """The pause before a request to the cluster is repeated."""
 
+SERVE_TASK = "serve its clients"
+"""The task of a gateway whose clients' requests keep failing."""
+
 
 async def run_until_first(*coroutines: Coroutine[object, object, object]) -> None:
     """Run coroutines until one ends, cancel the rest, and re-raise any exception from them."""

@@ -9,6 +9,7 @@ import random
 import socket
 from dataclasses import dataclass
 
+from corfu.gateway.core.connections import CONNECTIONS_MAX
 from corfu.gateway.core.external_logins import ExternalLoginSettings
 from corfu.gateway.core.tasks import LOG, run_until_first
 from corfu.gateway.hosting import (
@@ -17,7 +18,7 @@ from corfu.gateway.hosting import (
     ListenError,
     bind,
     listen,
-    report_certificates,
+    monitor_listeners,
 )
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
@@ -145,4 +146,5 @@ async def _listen(
         for listener in bound:
             servers.callback((await listener.start(gateway)).close)
         process.announce_ready(f"gateway {broker.node}", log, bound[0].address, broker.stop)
-        await report_certificates(log, {str(each.address): each.options.tls for each in bound})
+        listeners = {str(each.address): each.options.tls for each in bound}
+        await monitor_listeners(log, listeners, CONNECTIONS_MAX)

@@ -19,7 +19,7 @@ from corfu.gateway.core.http_exchange import (
     refuse_web_pages,
 )
 from corfu.gateway.core.reports import address_in, key_counters
-from corfu.gateway.core.tasks import LOG, run_until_first
+from corfu.gateway.core.tasks import LOG, SERVE_TASK, run_until_first
 from corfu.gateway.core.usage import KeyUsage
 from corfu.messages import KinesisCounters, KinesisGatewayStatus, ServiceKind, ServiceReport
 
@@ -202,6 +202,8 @@ class KinesisApp:
         counts["failed" if is_failure else "refused"] += 1
         counts["denied"] += error.type in _DENIALS
         counts["throttled"] += error.type is ErrorType.THROUGHPUT_EXCEEDED
+        if is_failure:
+            self.service.log.tasks.request_failed(SERVE_TASK, error)
         if is_failure and now >= self._logs_failure_at:
             self._logs_failure_at = now + _FAILURE_LOG_S
             LOG.warning("a request has failed (%d so far): %s", counts["failed"], error)

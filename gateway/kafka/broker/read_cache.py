@@ -27,7 +27,7 @@ from corfu.formats.labels import Columns, decode_columns, summary_of
 from corfu.formats.large import is_main
 from corfu.formats.partial import INDEX_END, reader_flags
 from corfu.formats.value import Value
-from corfu.gateway.core.tasks import LOG, run_until_first
+from corfu.gateway.core.tasks import LOG, SERVE_TASK, run_until_first
 from corfu.gateway.kafka.state.commands import AppliedEntry
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.partitions import (
@@ -464,9 +464,10 @@ class ReadCache:
         return self._pending_reads.get(_cache_key(led.key, extent))
 
     def storage_error(self, led: LedPartition, reason: object) -> RefusedError:
-        """Log why a partition cannot be read, and return an error that makes clients retry."""
+        """Report why a partition cannot be read, and return an error that makes clients retry."""
         text = f"cannot read partition {led.key[1]} of {led.topic.name}: {reason}"
         self._warn(text)
+        self._broker.log.tasks.request_failed(SERVE_TASK, text)
         return RefusedError(Code.KAFKA_STORAGE_ERROR, text)
 
     # Cached data.

@@ -13,7 +13,7 @@ from contextlib import aclosing
 from typing import Any, Protocol
 
 from corfu.errors import CorfuError
-from corfu.gateway.core.tasks import LOG
+from corfu.gateway.core.tasks import LOG, SERVE_TASK
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed, not_ready
 from corfu.gateway.pulsar.protocol.message_ids import MessageId, first_at_or_above
 from corfu.gateway.pulsar.protocol.wire import SubType
@@ -448,10 +448,10 @@ class PulsarSubscription:
         try:
             chunk = await (self.reader.chunk_at(start, None) if is_new else self._reload(start))
         except CorfuError as error:
+            text = f"subscription {self.name!r} cannot read {self._topic.name}: {error}"
+            self._topic.log.tasks.request_failed(SERVE_TASK, text)
             if not self._has_read_failed:
-                LOG.warning(
-                    "subscription %r cannot read %s: %s", self.name, self._topic.name, error
-                )
+                LOG.warning("%s", text)
             await self._topic.log.endpoint.sleep(_RETRY_S)
         except Exception:
             self._topic.close("internal error")

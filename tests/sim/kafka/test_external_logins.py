@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from corfu.admin.services import read_services
 from corfu.cluster.rights import Operation, QuotaChange, QuotaKind, ResourceType, RightsChange, Rule
 from corfu.errors import UnavailableError
 from corfu.formats.batches import make_batch
@@ -24,6 +25,7 @@ from corfu.gateway.pulsar.protocol.wire import Command
 from corfu.gateway.pulsar.reauthentication import GRACE_S
 from corfu.gateway.pulsar.service import PulsarService
 from corfu.gateway.pulsar.topics.ownership import GatewayUrls
+from corfu.health.services import service_problems
 from corfu.keys import Role
 from corfu.tools.cli.gateways.listener_option import ALL_MECHANISMS
 from corfu.tools.lab.sim.gateway.kafka_hosts import GatewayHost, SimConnection
@@ -356,3 +358,21 @@ async def test_only_an_exact_rule_maps_to_a_key_with_the_gateway_mark(world):
     assert "gateway's key needs" in await refusal_of(site.connect(), site.issuer.token("shop"))
     assert not await is_served(site.connect(site.certificate("shop")))
     assert await is_served(await site.log_in("named"))
+
+
+@simulated()
+async def test_gateway_is_reported_until_it_has_loaded_each_jwks_once(world):
+    async def problems_after(seconds):
+        await asyncio.sleep(seconds)
+        return list(map(str, service_problems(await read_services(await world.log()), {})))
+
+    site = KafkaSite(world)
+    site.second.is_down = True
+    await site.start()
+    (problem,) = await problems_after(40)
+    assert "load the JWKS" in problem
+    assert "second: the issuer is down" in problem
+    site.second.is_down = False
+    assert await problems_after(16) == []
+    site.second.is_down = True
+    assert await problems_after(60) == []

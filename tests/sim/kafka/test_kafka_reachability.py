@@ -293,3 +293,18 @@ async def test_gateway_reports_nothing_while_all_archivers_are_stopped(scenario,
     await fetch_for(scenario, 25)
     assert "cannot read partition" in caplog.text
     assert "cannot reach" not in caplog.text
+
+
+@archive_test(gateways=2, archivers=2, units_per_chain=2)
+async def test_gateway_is_reported_while_it_cannot_read_a_partition(scenario):
+    await evicted_topic(scenario)
+    for host in scenario.archivers:
+        host.kill()
+    await fetch_for(scenario, 45)
+    (problem,) = (each for each in await problems(scenario) if each.startswith("Kafka"))
+    assert "trying to serve its clients" in problem
+    assert "cannot read partition 0 of t" in problem
+    for host in scenario.archivers:
+        host.start()
+    await asyncio.sleep(30)
+    assert not await problems(scenario)

@@ -6,7 +6,7 @@ import hashlib
 import cbor2
 import pytest
 
-from corfu.errors import TrimmedError
+from corfu.errors import MissingCodecError, TrimmedError
 from corfu.formats.value import Value
 from corfu.gateway.core.chunks import CACHE_S
 from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
@@ -280,3 +280,23 @@ async def test_lost_entry_is_skipped_and_counted(scenario):
     log.internals.scanner.joined_scan = scan_with_loss
     assert await client.data() == [b"1", b"2"]
     assert client.host.app.report("", "").kinesis.counters.lost_entries == 1
+
+
+@kinesis_test()
+async def test_gateway_reports_requests_that_keep_failing(scenario):
+    client = await scenario.kinesis()
+    log = client.host.app.service.log
+    await client.create()
+    await client.put(b"compressed")
+
+    async def scan_without_dictionary(*_):
+        raise MissingCodecError(1, "", 7)
+        yield
+
+    log.internals.scanner.joined_scan = scan_without_dictionary
+    for _ in range(8):
+        with pytest.raises(Exception, match="zstd dictionary"):
+            await client.data()
+        await asyncio.sleep(5)
+    assert log.tasks.oldest.age_s >= 30
+    assert "zstd dictionary" in log.tasks.oldest.obstacle

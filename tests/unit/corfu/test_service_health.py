@@ -1,16 +1,21 @@
 """The ages of a service's tasks, and which unreachable addresses degrade a cluster."""
 
 import asyncio
+import resource
 import select
 import socket
+from types import SimpleNamespace
 
 import pytest
 
 from corfu.client.tasks import TaskTracker
+from corfu.gateway.hosting import accept_obstacle
+from corfu.health.gateways import certificate_problems
 from corfu.health.problems import Severity
 from corfu.health.services import service_problems
 from corfu.messages import (
     Reachability,
+    ReplicaFindings,
     ServiceKind,
     ServiceReport,
     ServiceState,
@@ -48,6 +53,43 @@ def test_failure_of_a_task_that_no_longer_runs_expires():
     assert (tasks.failed("cut", "y"), tasks.current) == (2, "cut: y")
     now = 100
     assert (tasks.oldest, tasks.current) == (None, "")
+
+
+def test_failing_requests_age_only_while_they_repeat():
+    now = 1
+    tasks = TaskTracker(lambda: now)
+    tasks.request_failed("serve", "x")
+    now = 14
+    assert tasks.oldest == UnfinishedTask("serve", 0, "x")
+    for _ in range(3):
+        tasks.request_failed("serve", "y")
+        now += 10
+    assert tasks.oldest == UnfinishedTask("serve", 33, "y")
+    now += 5
+    assert tasks.oldest is None
+    tasks.request_failed("serve", "z")
+    assert tasks.oldest == UnfinishedTask("serve", 0, "z")
+
+
+def test_gateway_has_no_room_at_its_limit_of_files_or_of_connections():
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with socket.socket() as lowest:
+        used = lowest.fileno()
+    assert accept_obstacle(10_000) is None
+    assert "which is the limit" in accept_obstacle(used)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (used + 1, limits[1]))
+    try:
+        obstacle = accept_obstacle(10_000)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert obstacle.startswith(f"Too many open files (the limit is {used + 1:,})")
+
+
+@pytest.mark.parametrize(("left_s", "severity"), [(0, Severity.DEGRADED), (1, Severity.NOTE)])
+def test_certificate_degrades_the_cluster_once_it_has_expired(left_s, severity):
+    findings = ReplicaFindings(certificates=(("a:1", 100 + left_s),))
+    (problem,) = certificate_problems(SimpleNamespace(leader_findings=findings, unix_time=100))
+    assert problem.code.severity is severity
 
 
 @pytest.mark.parametrize(
