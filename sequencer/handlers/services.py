@@ -42,7 +42,7 @@ from corfu.messages import (
     ServiceStatus,
     ServiceUpdated,
 )
-from corfu.sequencer.state.credentials import rules_of
+from corfu.sequencer.state.credentials import label_of, rules_of
 from corfu.sequencer.state.directory import Kind
 from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.services import (
@@ -71,6 +71,9 @@ _PEERS_MAX = 128
 _ADDRESSES_MAX = 16
 """A gateway has at most this many listeners."""
 
+_WRITER_SERVICES_MAX = 32
+"""A writer's key without the gateway mark reports at most this many services."""
+
 _REPLACEABLE_S = 3 * REPORT_INTERVAL_S
 """The silence after which a new service takes the place of another, before that is reported."""
 
@@ -85,6 +88,8 @@ class _Heard(Struct):
     error: str
     task_at: float
     """When the task in the report was heard."""
+    writer: tuple[str, ...]
+    """See `ServiceRow`."""
 
 
 class ServiceHandler:
@@ -180,7 +185,13 @@ class ServiceHandler:
     # Heartbeats.
 
     def record(
-        self, report: ServiceReport, now: float, *, is_stopping: bool = False, error: str = ""
+        self,
+        report: ServiceReport,
+        now: float,
+        writer: tuple[str, ...] = (),
+        *,
+        is_stopping: bool = False,
+        error: str = "",
     ) -> None:
         """Record a heartbeat, and propose the service's row if that is missing or outdated."""
         id_, task_at = ServiceId(report.kind, report.name), now
@@ -191,34 +202,40 @@ class ServiceHandler:
             task_at = before.task_at
             if now - task_at < ALL_REPORTED_S:
                 report = replace(report, task=before.report.task)
-        self._heard[id_] = _Heard(report, first_at, now, is_stopping, error, task_at)
+        self._heard[id_] = _Heard(report, first_at, now, is_stopping, error, task_at, writer)
         if (row := row_of(self._core.directory, id_)) is not None:
-            new = ServiceRow(error, report.interval_s if report.is_expected else row.interval_s)
-            if new != row:
+            interval_s = report.interval_s if report.is_expected else row.interval_s
+            if (new := ServiceRow(error, interval_s, writer=writer)) != row:
                 self._propose(ExpectService(id_, new), now)
         elif self._is_upgraded and report.interval_s:
-            self._propose(ExpectService(id_, ServiceRow(interval_s=report.interval_s)), now)
+            row = ServiceRow(interval_s=report.interval_s, writer=writer)
+            self._propose(ExpectService(id_, row), now)
         elif self._is_upgraded and not is_stopping:
-            self._add(id_, first_at, now, is_expected=report.is_expected)
+            self._add(id_, self._heard[id_], now)
 
     @property
     def _is_upgraded(self) -> bool:
         return self._core.directory.is_enabled(ClusterFeature.RELEASE_0_7)
 
-    def _add(self, id_: ServiceId, first_at: float, now: float, *, is_expected: bool) -> None:
+    def _add(self, id_: ServiceId, own: _Heard, now: float) -> None:
         """Add a row, in place of one whose name a deployment could not know.
 
         Otherwise, a gateway or an archiver at a new address replaces one that has ended. That is
-        undecided while one of its kind has sent no heartbeat since `first_at`.
+        undecided while one of its kind has sent no heartbeat since the new one's first.
         """
+        is_expected, new = own.report.is_expected, ServiceRow(writer=own.writer)
         # A first backup may take hours, and its deployment already expects it.
         if not (is_expected or id_.kind is ServiceKind.BACKUP):
             return
         rows = expected_services(self._core.directory)
-        others = {k: row for k, row in rows.items() if k.kind is id_.kind is not ServiceKind.MIRROR}
+        others = {
+            k: row
+            for k, row in rows.items()
+            if k.kind is id_.kind is not ServiceKind.MIRROR and own.writer in ((), row.writer)
+        }
         waiting = (k for k, row in others.items() if not row.has_started and k not in self._heard)
         if (other := next(waiting, None)) is not None:
-            self._propose(ExpectService(id_, ServiceRow(), other.name), now)
+            self._propose(ExpectService(id_, new, other.name), now)
             return
         if not is_expected:
             return
@@ -227,11 +244,11 @@ class ServiceHandler:
             heard = self._heard.get(other)
             at = self.mark_leading(now) if heard is None else heard.at
             if now - at >= _REPLACEABLE_S or (heard is not None and heard.is_stopping):
-                self._propose(ExpectService(id_, ServiceRow(), other.name), now)
+                self._propose(ExpectService(id_, new, other.name), now)
                 return
-            is_undecided |= at <= first_at
+            is_undecided |= at <= own.first_at
         if not is_undecided:
-            self._propose(ExpectService(id_, ServiceRow()), now)
+            self._propose(ExpectService(id_, new), now)
 
     def _propose(self, command: ExpectService, now: float) -> None:
         """Propose a row. If that fails, the next heartbeat repeats it."""
@@ -245,9 +262,10 @@ class ServiceHandler:
 
     async def _on_heartbeat(self, message: ServiceHeartbeat) -> Message:
         sender, now = self._leader.sender_of(message), self._leader.now
-        report = self._authorized(_as_reached(message.report, sender), message.request)
+        report = _as_reached(message.report, sender)
         self._check(report, message.error)
-        self.record(report, now, is_stopping=message.is_stopping, error=message.error)
+        report, writer = self._authorized(report, message.request)
+        self.record(report, now, writer, is_stopping=message.is_stopping, error=message.error)
         is_unnamed = report.name != message.report.name
         if is_unnamed and message.is_stopping and not message.error and self.live(report.kind, now):
             # Nothing identifies a pod behind a load balancer, whose successor may run already.
@@ -256,8 +274,10 @@ class ServiceHandler:
             return ServiceUpdated(message.request)
         return ServiceUpdated(message.request, self._advise(report, sender, now))
 
-    def _authorized(self, report: ServiceReport, request: RequestId) -> ServiceReport:
-        """Refuse a service that a key cannot run, and omit addresses that nobody may contact.
+    def _authorized(
+        self, report: ServiceReport, request: RequestId
+    ) -> tuple[ServiceReport, tuple[str, ...]]:
+        """Return the report without addresses that nobody may contact, and its row's `writer`.
 
         While keys are required, only a server's request names no key (rule `own-name-only`).
         """
@@ -267,10 +287,33 @@ class ServiceHandler:
             or (kind is ServiceKind.BACKUP and role_of(key) < Role.ADMIN)
         ):
             raise RejectedError(f"this key cannot report as the {kind.noun} {report.name!r}")
-        rules = rules_of(directory)
-        is_trusted = key is None or is_marked(directory, key) or not (rules and rules.required)
-        count = _ADDRESSES_MAX if kind.is_gateway and is_trusted else 0
-        return replace(report, addresses=report.addresses[:count])
+        writer = (
+            () if key is None or is_marked(directory, key) else (label_of(directory, key) or "",)
+        )
+        count = _ADDRESSES_MAX if kind.is_gateway else 0
+        if writer and (rules := rules_of(directory)) and rules.required:
+            self._check_writer(ServiceId(kind, report.name), writer)
+            count = 0
+        return replace(report, addresses=report.addresses[:count]), writer
+
+    def _check_writer(self, id_: ServiceId, writer: tuple[str, ...]) -> None:
+        """Refuse another key's service, and too many of one key (rule `reports-need-rights`)."""
+        # A deployment gives its gateways a marked key, but a writer may start its mirrors.
+        writers = {
+            k: row.writer
+            for k, row in expected_services(self._core.directory).items()
+            if row.has_started or k.kind is not ServiceKind.MIRROR
+        }
+        writers |= {k: heard.writer for k, heard in self._heard.items()}
+        if writers.get(id_, writer) != writer:
+            raise RejectedError(
+                f"the {id_.kind.noun} {id_.name!r} belongs to another key: use that or a key with "
+                "the gateway mark, or have an admin run corfu service remove"
+            )
+        if id_ not in writers and [*writers.values()].count(writer) >= _WRITER_SERVICES_MAX:
+            raise RejectedError(
+                f"a key without the gateway mark runs at most {_WRITER_SERVICES_MAX} services"
+            )
 
     def _advise(self, report: ServiceReport, sender: Address, now: float) -> GatewayAdvice | None:
         """Rank the gateways of a report's kind again, and return the advice for its sender."""
@@ -299,8 +342,8 @@ class ServiceHandler:
             report = ServiceReport(ServiceKind.PULSAR, name, version, pulsar=message.status)
             reply = PulsarGatewaysAre(message.request, ())
         self._check(report, "")
-        report = replace(report, is_expected=False)
-        self.record(report, self._leader.now, is_stopping=message.is_stopping)
+        report, writer = self._authorized(replace(report, is_expected=False), message.request)
+        self.record(report, self._leader.now, writer, is_stopping=message.is_stopping)
         return reply
 
     def _check(self, report: ServiceReport, error: str) -> None:

@@ -5,7 +5,7 @@ The commands need `ClusterFeature.RELEASE_0_7`.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 from msgspec import Struct
 
@@ -36,11 +36,15 @@ class ServiceRow(Struct, frozen=True):
         error: The error with which it has exited, or "".
         interval_s: The time between the runs of a backup that a timer starts, or 0.
         has_started: False for a service that a deployment has added, until its first heartbeat.
+        writer: The label of its key, if that is a writer's without the gateway mark; else empty.
     """
+
+    omits_empty_last_field: ClassVar[bool] = True
 
     error: str = ""
     interval_s: int = 0
     has_started: bool = True
+    writer: tuple[str, ...] = ()
 
 
 NOT_STARTED = ServiceRow(has_started=False)

@@ -18,6 +18,10 @@ from corfu.health.services import expected_service_problems, service_problems
 from corfu.keys import Role
 from corfu.messages import (
     SERVICES_MAX,
+    KinesisCounters,
+    KinesisGatewaysAre,
+    KinesisGatewayStatus,
+    ReportKinesisGateway,
     ServiceHeartbeat,
     ServiceKind,
     ServiceReport,
@@ -287,15 +291,62 @@ def test_services_of_the_bootstrap_are_expected_before_they_start():
     scenario.play(check)
 
 
+async def log_with(world, label, role=Role.WRITER):
+    key = await world.create(label, role)
+    world.client_key = lambda _: key
+    return await world.log()
+
+
+@pytest.mark.rule("reports-need-rights")
+@keyed_test(replicas=3)
+async def test_writer_key_cannot_hide_the_failure_of_a_service_of_another_key(world):
+    admin, owner, other = await world.log(), await log_with(world, "a"), await log_with(world, "b")
+    mirror, gateway = (
+        ServiceReport(ServiceKind.MIRROR, "m"),
+        ServiceReport(ServiceKind.KINESIS, "g"),
+    )
+    await add_service(admin, ServiceKind.MIRROR, "m")
+    await add_service(admin, ServiceKind.KAFKA, "deployed")
+    await send(owner, mirror)
+    await send(admin, gateway)
+    await asyncio.sleep(1)
+    await elect_another_leader(world)
+    await asyncio.sleep(12)
+    for report in (mirror, gateway, ServiceReport(ServiceKind.KAFKA, "deployed")):
+        with pytest.raises(UsageError, match="belongs to another key"):
+            await send(other, report)
+    status = KinesisGatewayStatus("g", "0.6.0", 0, KinesisCounters())
+    old = ReportKinesisGateway(other.endpoint.new_request(), status, False)
+    with pytest.raises(UsageError, match="belongs to another key"):
+        await other.directory.expect(KinesisGatewaysAre, old, world.within(), "report")
+    for kind in (ServiceKind.KAFKA, ServiceKind.KINESIS):
+        await send(other, ServiceReport(kind, "successor"))
+    await send(owner, mirror)
+    await asyncio.sleep(1)
+    assert [each.split()[2] for each in await problems(world)] == ["deployed", "g"]
+    await send(admin, mirror)
+    with pytest.raises(UsageError, match="belongs to another key"):
+        await send(owner, mirror)
+
+
+@pytest.mark.rule("reports-need-rights")
+@keyed_test(replicas=1)
+async def test_writer_key_cannot_fill_the_table(world):
+    log, other = await log_with(world, "a"), await log_with(world, "b")
+    for number in range(32):
+        await send(log, ServiceReport(ServiceKind.MIRROR, str(number), is_expected=number < 16))
+    with pytest.raises(UsageError, match="at most 32 services"):
+        await send(log, ServiceReport(ServiceKind.KAFKA, "more"))
+    await send(log, ServiceReport(ServiceKind.MIRROR, "0"))
+    await send(other, ServiceReport(ServiceKind.KAFKA, "more"))
+    assert len(await names(world)) == 33
+
+
 @pytest.mark.rule("reports-need-rights")
 @keyed_test(replicas=1)
 async def test_key_reports_only_what_it_may_run(world):
-    async def log_with(key):
-        world.client_key = lambda _: key
-        return await world.log()
-
-    admin, reader = await world.log(), await log_with(await world.create("viewer", Role.READER))
-    writer, marked = [await log_with(await world.create(each)) for each in ("shop", "gateway")]
+    admin, reader = await world.log(), await log_with(world, "viewer", Role.READER)
+    writer, marked = [await log_with(world, each) for each in ("shop", "gateway")]
     tenants = KeyAdmin(world.tool(world.first.first_admin())).tenants
     await tenants.mark_gateway("gateway", world.within())
     addresses = tuple(Address("a", port) for port in range(1, 100))
