@@ -50,11 +50,12 @@ from corfu.messages import (
     GetKeyUses,
     KeyRulesStored,
     Message,
+    ReportReachedReplicas,
     ServiceKind,
     ServiceReport,
     SetKeyRules,
 )
-from corfu.ports import Datagrams, Disk, DiskWorker
+from corfu.ports import Datagrams, Disk, DiskWorker, answers_probe
 from corfu.runtime.disk_check import CheckedDiskWorker
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
@@ -74,6 +75,8 @@ _DISK_WAIT_S = 1.0
 
 The leader waits another 5 s. The others then take over within a deletion's default timeout.
 """
+
+_PROBE_S = 1.0
 
 _STALLED_S = 50
 """The age from which a task is reported. A step's CPU work and reads of the log take far less."""
@@ -308,6 +311,8 @@ class ArchiverProcess:
                 await self._on_reply(await self._follower.heartbeat(confirmed=False))
             except (UnavailableError, StoreError) as error:
                 self._problems.failed("heartbeat", error)
+                if is_open and isinstance(error, UnavailableError):
+                    await self._report_reached_replicas()
             else:
                 self._problems.succeeded("heartbeat")
                 self.ready.set()
@@ -316,6 +321,16 @@ class ArchiverProcess:
             if (task := self._activity.oldest) is not None and task.age_s >= _STALLED_S:
                 send_once(self.log, self._service_report())
             await asyncio.sleep(self._settings.heartbeat_s)
+
+    async def _report_reached_replicas(self) -> None:
+        """Tell the leader, through its followers, which replicas answer this archiver."""
+        endpoint, replicas = self.log.endpoint, self.log.internals.backend.cluster.layout.replicas
+        probes = (answers_probe(endpoint, each.address, _PROBE_S) for each in replicas)
+        reached = [*itertools.compress(replicas, await asyncio.gather(*probes))]
+        ids = tuple(each.id for each in reached)
+        report = ReportReachedReplicas(endpoint.new_request(), self.identity.id, ids)
+        for each in reached:
+            endpoint.send(each.address, report)
 
     async def _on_reply(self, reply: ArchiveIs) -> None:
         status = self._status = reply.status

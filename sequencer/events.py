@@ -15,6 +15,7 @@ from corfu.core.effects import Effect, Notify, Persist, Send
 from corfu.messages import (
     GetWallClock,
     Message,
+    ReportReachedReplicas,
 )
 from corfu.types import Address, Ballot, Offset
 
@@ -119,6 +120,7 @@ TermEvent = (
     | UpgradeRequested
     | SkipRequested
     | GroupScanRequested
+    | ReportReachedReplicas
 )
 """The events that the process forwards to the leader's tasks."""
 

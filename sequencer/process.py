@@ -17,6 +17,7 @@ from corfu.errors import UsageError
 from corfu.journal.execute import execute_all
 from corfu.journal.planner import replace_file
 from corfu.keys import ClusterKey
+from corfu.messages import ReportReachedReplicas
 from corfu.ports import Datagrams, Disk, DiskWorker
 from corfu.runtime.background_disk import try_execute
 from corfu.runtime.disk_check import CheckedDiskWorker
@@ -442,6 +443,7 @@ class ReplicaProcess:
                 | SkipRequested()
                 | MaintenanceChanged()
                 | GroupScanRequested()
+                | ReportReachedReplicas()
             ):
                 if isinstance(event, StateChanged):
                     self._key_handler.on_applied()

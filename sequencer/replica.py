@@ -14,13 +14,15 @@ from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING, get_args
 
+from msgspec.structs import replace
+
 from corfu.cluster.addresses import is_unspecified
 from corfu.cluster.exposure import POLICY_COUNTER
 from corfu.cluster.features import ClusterFeature
 from corfu.cluster.generations import generation_of
 from corfu.cluster.layout import Unit
 from corfu.cluster.limits import usage_counters
-from corfu.cluster.maintenance import COPIED_COUNTER
+from corfu.cluster.maintenance import COPIED_COUNTER, attached_units
 from corfu.cluster.placement import REPAIR_COUNTER
 from corfu.core.effects import Effect
 from corfu.core.scheduler import REPLICA_INSPECTIONS, Scheduler, WorkKind, WorkLimits
@@ -90,6 +92,7 @@ from corfu.messages import (
     ReportClient,
     ReportExposure,
     ReportLatency,
+    ReportReachedReplicas,
     SetGoal,
     SetKeyRules,
     SetMaintenance,
@@ -362,6 +365,7 @@ class ReplicaCore:
             Register: self._on_register,
             Moved: self._on_moved,
             ReportLatency: self._on_report_latency,
+            ReportReachedReplicas: self._on_reached_replicas,
             ReportBackup: self.backup_handler.on_report,
             GetWallClock: self._on_get_wall_clock,
             GetLogBounds: self._send_log_bounds,
@@ -1128,6 +1132,19 @@ class ReplicaCore:
             case GetState():
                 slot, state = self._paxos.catchup.offer(Slot(0), now)
                 return StateIs(message.request, self.state.cluster, slot, state)
+
+    def _on_reached_replicas(
+        self, message: ReportReachedReplicas, _sender: Address, _now: float
+    ) -> None:
+        own, leader = self.identity.replica, self._leader_address()
+        if leader is None or self._paxos.leader in message.replicas:
+            return
+        # The followers of an idle leader report no views, so it may not know of a missing unit.
+        misses_unit = any(map(self.tracker.is_missing, attached_units(self.state.active)))
+        if self.leads:
+            self._out.notify(message)
+        elif own in message.replicas and not misses_unit:
+            self._out.send(leader, replace(message, replicas=(own,)), ordered=False)
 
     async def _on_transfer(self, message: Transfer) -> Message:
         if message.to not in {replica.id for replica in self.state.replicas}:

@@ -50,6 +50,7 @@ CHECKS: tuple[Callable[[ClusterStatus], Iterable[Problem]], ...] = (
     disks.disk_problems,
     disks.journal_problems,
     network.link_problems,
+    network.archiver_link_problems,
     replicas.leader_problems,
     replicas.replica_problems,
     replicas.divergence_problems,

@@ -24,7 +24,7 @@ SLOW_GOAL_PREFIX = b"slowdisk"
 _FULL = errno.ENOSPC, errno.EDQUOT
 
 
-def _symptom(server: ServerSample, hung_s: float) -> str:
+def disk_symptom(server: ServerSample, hung_s: float) -> str:
     """Return what is wrong with a server's disk, other than a lack of space; "" if nothing is."""
     wait_s = max(server.seconds(each) or 0 for each in (CHECK_WAIT_COUNTER, COMMIT_WAIT_COUNTER))
     if wait_s >= hung_s:
@@ -41,10 +41,10 @@ def disk_problems(status: ClusterStatus) -> Iterator[Problem]:
         name, at = server.name, server.address
         disk = f"the disk of {name}" if name.endswith(str(at)) else f"the disk of {name} at {at}"
         if at not in replicas:
-            if symptom := _symptom(server, DISK_DOWN_S):
+            if symptom := disk_symptom(server, DISK_DOWN_S):
                 remedy = "repair it, or stop the server and replace its disk"
                 yield Problem(ProblemCode.DISK_FAILING, name, f"{disk} {symptom}", remedy)
-        elif symptom := _symptom(server, HUNG_S):
+        elif symptom := disk_symptom(server, HUNG_S):
             text = f"{disk} {symptom}, and the replica cannot vote without it"
             remedy = f"repair it, or run corfu sequencer replace {replicas[at]} NEW-ADDRESS"
             yield Problem(ProblemCode.DISK_FAILING, name, text, remedy)

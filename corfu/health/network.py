@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from corfu.config import RECEIVE_BUFFER_BYTES_MIN, RECEIVE_BUFFER_COUNTER
+from corfu.config import DISK_DOWN_S, RECEIVE_BUFFER_BYTES_MIN, RECEIVE_BUFFER_COUNTER
 from corfu.link.path_mtu import REDUCED_PATHS_COUNTER
-from corfu.messages import ServerId, ServerLink
+from corfu.messages import ServerId, ServerLink, ServiceState
 from corfu.text.display import size_text
 from corfu.types import UnitId
 
+from .disks import disk_symptom
 from .problems import CLUSTER, Problem, ProblemCode
 from .status import ClusterStatus
 
@@ -61,6 +62,17 @@ def link_problems(status: ClusterStatus) -> Iterator[Problem]:
     if any(each.startswith(("broken_link_", "loss_percent_")) for each in status.leader_counts):
         text = "the leader reports a broken link or packet loss"
         yield Problem(ProblemCode.LINK_BROKEN, CLUSTER, text, "its log names the servers")
+
+
+def archiver_link_problems(status: ClusterStatus) -> Iterator[Problem]:
+    """Report each archiver that answers this machine, but that the leader does not hear."""
+    silent = (each.report for each in status.services or () if each.state is ServiceState.SILENT)
+    names, leader = {f"{e.kind.label} {e.name}" for e in silent}, f"replica {status.best.replica}"
+    for each in status.other_servers:
+        if each.name in names and each.counts is not None and not disk_symptom(each, DISK_DOWN_S):
+            text = f"{each.name} runs, but its heartbeats do not reach the leader, {leader}"
+            remedy = "check the network and the firewalls between them"
+            yield Problem(ProblemCode.LINK_BROKEN, f"{leader} and {each.name}", text, remedy)
 
 
 def network_remarks(status: ClusterStatus) -> Iterator[Problem]:

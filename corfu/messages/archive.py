@@ -19,7 +19,7 @@ from corfu.messages.erasures import Erasure, ErasureStatus, PackedErasure
 from corfu.messages.kinds import Message, numbered
 from corfu.messages.sequencer import SequencerMessage
 from corfu.messages.units import UnitMessage
-from corfu.types import Address, Epoch, Incarnation, Offset, StreamId, UnitId
+from corfu.types import Address, Epoch, Incarnation, Offset, ReplicaId, StreamId, UnitId
 
 STATES_PER_MESSAGE_MAX = 500
 PARTITIONS_PER_QUERY_MAX = 4096
@@ -492,6 +492,18 @@ class ArchiverHeartbeat(SequencerMessage, frozen=True):
     archiver: ArchiverInfo
     confirmed: bool
     report: tuple[ArchiverReport, ...] = ()
+
+
+@numbered(620, Role.SERVER)
+class ReportReachedReplicas(SequencerMessage, frozen=True):
+    """Archiver whose heartbeat has failed, to the replicas that still answer it. There is no reply.
+
+    A follower forwards it with only its own id, so that the leader can hand over to it (rule
+    `best-connected-leads`).
+    """
+
+    archiver: Incarnation
+    replicas: tuple[ReplicaId, ...]
 
 
 class PolicyVersions(Struct, frozen=True):

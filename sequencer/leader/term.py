@@ -24,6 +24,7 @@ from corfu.messages import (
     GetMaintenance,
     GetRetention,
     Message,
+    ReportReachedReplicas,
     RunPartitionDeletion,
     Sealed,
     SetGatewayPolicy,
@@ -468,6 +469,8 @@ class LeaderTerm:
                 self._wakeup.set()
             case GroupScanRequested(groups, tail):
                 self._group_scanner.scan_for_report(groups, tail)
+            case ReportReachedReplicas():
+                self._transfer.record(event)
 
     async def answer(self, request: Message) -> Message:
         """Return the reply to a request that the core has passed on. Raises RejectedError."""

@@ -7,24 +7,34 @@ from collections.abc import Callable
 
 from corfu.cluster.layout import Unit
 from corfu.cluster.maintenance import attached_units
-from corfu.messages import NetworkFaults
+from corfu.messages import NetworkFaults, ReportReachedReplicas
 from corfu.sequencer.units.network_faults import replica_server
 from corfu.sequencer.units.tracker import known_units
-from corfu.types import ReplicaId
+from corfu.types import Incarnation, ReplicaId
 
 from .context import TermContext
 
 _POLL_S = 0.1
 
+_REPORT_VALID_S = 15.0
+"""An archiver reports the replicas that it reaches after each failed heartbeat: every 12 s."""
+
 
 class LeadershipTransfer:
-    """Hands over if this leader cannot reach a running unit, or loses packets."""
+    """Hands over if this leader cannot reach running units or archivers, or loses packets."""
 
     def __init__(self, context: TermContext, faults: Callable[[], NetworkFaults]) -> None:
         """`faults` returns the findings that a successor would begin with."""
         self._context = context
         self._faults = faults
         self._wakeup = asyncio.Event()
+        self._reports: dict[tuple[Incarnation, ReplicaId], float] = {}
+        """When each archiver that cannot reach this leader has last reached each follower."""
+
+    def record(self, report: ReportReachedReplicas) -> None:
+        """Record that an archiver reaches a follower, but not this leader."""
+        self._reports |= {(report.archiver, each): self._context.now() for each in report.replicas}
+        self.wake()
 
     def wake(self) -> None:
         """Check again whether another replica should lead."""
@@ -58,7 +68,8 @@ class LeadershipTransfer:
         units = known_units(context.state)
         timeout_s = core.tracker.dead_timeout_s(now) / 2
         partitioned = [u for u in units if core.tracker.partitioned_s(u, now) >= timeout_s]
-        if not partitioned and not self._is_lossy(own):
+        self._reports = {k: at for k, at in self._reports.items() if now - at < _REPORT_VALID_S}
+        if not (partitioned or self._is_lossy(own) or self._reports):
             return None
         running = [u for u in units if u in partitioned or not core.tracker.is_missing(u)]
         costs = {
@@ -71,14 +82,19 @@ class LeadershipTransfer:
             return None
         if partitioned:
             return best, f"this one cannot reach the units {[unit.id for unit in partitioned]}"
-        return best, "this one loses packets"
+        if self._is_lossy(own):
+            return best, "this one loses packets"
+        return best, "this one cannot reach the archivers"
 
     def _is_lossy(self, replica: ReplicaId) -> bool:
         lossy = (each.server for each in self._faults().lossy)
         return self._context.settings.replace_slow_units and replica_server(replica) in lossy
 
-    def _cost(self, replica: ReplicaId, missed: list[Unit]) -> tuple[int, bool, int]:
-        """Return a sort key: unreachable units of chains, packet loss, all unreachable units."""
+    def _cost(self, replica: ReplicaId, missed: list[Unit]) -> tuple[int, bool, int, int]:
+        """Return a sort key: unreachable units of chains, packet loss, all such units, archivers.
+
+        Archivers come last, because a successor does not learn which ones this replica misses.
+        """
         # The followers of an idle leader report no views, so add what the samples have found.
         unreachable = {int(unit.id) for unit in missed} | {
             link.first.id
@@ -86,4 +102,12 @@ class LeadershipTransfer:
             if link.second == replica_server(replica) and not link.first.is_replica
         }
         members = {unit.id for unit in attached_units(self._context.state.active)}
-        return len(unreachable & members), self._is_lossy(replica), len(unreachable)
+        archivers = len(self._missed_archivers(replica))
+        return len(unreachable & members), self._is_lossy(replica), len(unreachable), archivers
+
+    def _missed_archivers(self, replica: ReplicaId) -> set[Incarnation]:
+        """Return the running archivers that are not known to reach a replica."""
+        core, missed = self._context.core, {id_ for id_, _ in self._reports}
+        if replica != core.identity.replica:
+            missed |= {each.id for each in core.archive_handler.archivers(self._context.now())}
+        return {id_ for id_ in missed if (id_, replica) not in self._reports}

@@ -29,14 +29,14 @@ KINDS = ("replica", "unit", *(kind.label for kind in ServiceKind))
 IMPOSSIBLE = {
     "{kafka,pulsar,kinesis,mirror}-*-disk_*": "It stores everything in the log.",
     "{replica,unit,archiver,mirror,backup}-*-port_blocked": "It takes no TCP connections.",
-    "{unit,archiver}-*-clock_*": "Its process is given no wall clock.",
-    "unit-*-without_archivers": "That is the link of the cell archiver-*-without_units.",
+    "unit-*-clock_*": "Its process is given no wall clock.",
 }
 """The cells that are not run."""
 
 HARMLESS = {
     "*-clock_*": "No timeout uses a wall clock.",
-    "replica-follower-without_archivers": "Archivers need only the leader.",
+    "replica-*-without_archivers": "Archivers need only the leader, which hands over.",
+    "unit-*-without_archivers": "Archivers read from the other units of the chain.",
     "mirror-*-without_archivers": "A mirror reads only young records of its target.",
 }
 """The cells whose status may be healthy. No work may stall in them."""
@@ -46,11 +46,6 @@ CONTINUING = ("{replica,unit,archiver,kafka,pulsar}-*",)
 
 A mirror and a backup run alone, and the Kinesis client uses one gateway.
 """
-
-AMBIGUOUS = {
-    "replica-leader-without_archivers": "The leader cannot tell silent archivers from dead ones.",
-}
-"""The cells whose problems may name the other end of a broken link instead. Work may stall."""
 
 SAMPLE = "kafka-leader-receives_nothing", "backup-following-without_archivers"
 """The cells that `make test` runs."""
@@ -89,9 +84,6 @@ def check_blame(cell, culprit, status, work):
     stalled, found = work.stalled(STALL_S), [f"{e.subject}: {e}" for e in status.problems]
     context = f"stalled: {stalled}, problems: {found}, errors: {work.errors}"
     named = [names for names in map(names_in, status.problems) if names]
-    if cell.is_in(AMBIGUOUS):
-        assert named, f"nobody is named; {context}"
-        return
     # A server may report its own error, if that gives the culprit's address as the cause.
     others = (e for e in status.problems if f" at {culprit.split()[1]} " not in e.text)
     blamed = [names for names in map(names_in, others) if names and culprit not in names]
@@ -146,7 +138,7 @@ def run(cell, kinds):
 
 def test_every_kind_has_a_role_and_every_exception_a_cell():
     assert {cell.kind for cell in CELLS} == set(KINDS)
-    for pattern in (*IMPOSSIBLE, *HARMLESS, *CONTINUING, *AMBIGUOUS, *SAMPLE):
+    for pattern in (*IMPOSSIBLE, *HARMLESS, *CONTINUING, *SAMPLE):
         for each in expanded(pattern):
             assert any(cell.is_in([each]) for cell in ALL_CELLS), each
 

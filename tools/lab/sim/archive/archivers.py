@@ -70,4 +70,5 @@ def _build(
         on_fatal=host.on_fatal,
         native=world.native(),
         keys=host.keys,
+        wall=lambda: world.wall_time(host.address),
     )
