@@ -57,6 +57,7 @@ CHECKS: tuple[Callable[[ClusterStatus], Iterable[Problem]], ...] = (
     units.down_chain_problems,
     units.unit_problems,
     units.layout_problems,
+    lambda status: (each.problem for each in status.left),
     replicas.replica_remarks,
     lambda status: (*status.read_problems, *status.probes.problems),
     versions.version_problems,

@@ -10,6 +10,8 @@ from corfu.cluster.layout import Layout, Unit
 from corfu.text.display import timestamp_text
 from corfu.types import Epoch, UnitId
 
+from .problems import Problem, ProblemCode
+
 
 @dataclass(frozen=True, slots=True)
 class Departure:
@@ -23,16 +25,22 @@ class Departure:
     abandoned: bool
     at: float | None = None
 
-    def __str__(self) -> str:
-        """Describe the departure and its remedy."""
-        unit = self.unit
-        when = "" if self.at is None else f" at {timestamp_text(self.at)}"
-        left = f"unit {unit.id}, at {unit.address}, left the layout{when} (epoch {self.epoch})"
-        if self.abandoned:
-            return f"{left}: it was abandoned, and comes back only if it is formatted again"
-        return (
-            f"{left}: start it again, and it comes back by itself; if its disk is lost, add a spare"
+    @property
+    def problem(self) -> Problem:
+        """The departure and its remedy. The unit is expected until an operator gives it up."""
+        name, when = (
+            f"unit {self.unit.id}",
+            "" if self.at is None else f" at {timestamp_text(self.at)}",
         )
+        text = f"{name}, at {self.unit.address}, left the layout{when} (epoch {self.epoch})"
+        if self.abandoned:
+            remedy = "it was abandoned, and comes back only if it is formatted again"
+            return Problem(ProblemCode.UNIT_ABANDONED, name, text, remedy)
+        remedy = (
+            "start it again, and it comes back by itself; if it is gone permanently, add a spare "
+            f"and run corfu unit drain {self.unit.id}"
+        )
+        return Problem(ProblemCode.UNIT_LEFT, name, text, remedy)
 
 
 def departures(

@@ -52,6 +52,7 @@ class ProblemCode(enum.Enum):
     CLOCK_SKEW = _NOTE, "A replica's clock differs from the others."
 
     UNIT_DOWN = _DEGRADED, "A storage unit does not answer the leader in time."
+    UNIT_LEFT = _DEGRADED, "A storage unit has left the layout, and is neither back nor drained."
     UNIT_NOT_READY = _DEGRADED, "A storage unit waits for an epoch, a repair or its release."
     UNIT_IN_MAINTENANCE = _DEGRADED, "A storage unit has left its chains for maintenance."
     UNIT_REBUILDING = _DEGRADED, "A storage unit copies the entries of its chain."
@@ -59,6 +60,7 @@ class ProblemCode(enum.Enum):
     CHAIN_SHORT = _DEGRADED, "A chain has too few units, or a chain is missing."
     CHAIN_MISPLACED = _DEGRADED, "Copies share a machine or a zone, until the cluster moves one."
     OFFSETS_LOST = _DEGRADED, "Offsets have no copy. This lasts until they are trimmed."
+    UNIT_ABANDONED = _NOTE, "An operator has abandoned a storage unit."
     PLACEMENT_MANUAL = _NOTE, "Copies may share a machine or a zone, and are not moved."
 
     DISK_FAILING = _DEGRADED, "A server's disk hangs or fails."
@@ -121,12 +123,14 @@ TOLERATED_BY_RESTARTS = tuple(
         ProblemCode.EXPOSED,
         ProblemCode.DISK_DEGRADED,
         ProblemCode.CERTIFICATE_EXPIRED,
+        ProblemCode.UNIT_LEFT,
     )
 )
-"""The problems that waiting does not end, and during which no server or copy is missing.
+"""The problems that waiting does not end, and during which no copy is missing.
 
 Lost offsets do not come back. Adding keys or TLS, or replacing a slow disk, itself needs a restart,
 and so may a new certificate.
+If no spare has replaced a unit that left, its chain has a problem of its own.
 """
 
 

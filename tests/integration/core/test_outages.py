@@ -72,7 +72,7 @@ async def test_status_names_a_unit_that_left_and_when(tmp_path: Path) -> None:
         await cluster.process("storage", 2).kill()
         said = await status_when(cluster, lambda text: "left the layout" in text)
         (line,) = [each for each in said.stdout.decode().splitlines() if "left the layout" in each]
-        assert line.startswith("note: unit 2, at ")
+        assert line.startswith("degraded: unit 2, at ")
         assert " at 20" in line
         assert "start it again" in line
         history = (await attempt(cluster, "layout", "history")).stdout.decode()

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import msgspec
 import pytest
 
 from corfu.admin.admin_client import AdminClient
@@ -13,6 +14,7 @@ from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.model import AddGoal
 from corfu.tools.cli.cluster import status
 from corfu.tools.cli.common.connections import new_goal
+from corfu.tools.cli.deployment.apply_status import ClusterStatus as DeployedStatus
 from tests.sim.archive.placement import GRACE_S, placed_archive, placed_test
 from tests.sim.cluster import cluster_test
 from tests.unit.sequencer.leader.term_harness import until
@@ -44,6 +46,21 @@ async def test_unit_is_drained_after_it_has_left_the_layout(world):
     await asyncio.sleep(15)
     assert [unit.id for unit in core.state.registered] == [3]
     assert [unit.id for unit in core.state.active.units] == [1, 2]
+
+
+@cluster_test(replicas=1, units_per_chain=2, spares=1)
+async def test_replaced_unit_degrades_the_cluster_until_it_is_drained(world):
+    log = await world.log()
+    await log.append(b"x")
+    world.units[1].kill()
+    await asyncio.sleep(20)
+    (problem,) = (found := await status_json(world))["problems"]
+    assert problem.endswith("corfu unit drain 2")
+    assert (found["healthy"], found["chains"]) == (False, [[1, 3]])
+    assert not msgspec.convert(found, DeployedStatus).obstacles
+    assert (await set_goal(log.directory._cluster, new_goal(GoalKind.DRAIN_UNIT, 2), 5)).accepted
+    await asyncio.sleep(2)
+    assert (await status_json(world))["healthy"]
 
 
 @placed_test(archivers=3, units_per_chain=2)

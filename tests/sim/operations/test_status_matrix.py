@@ -90,10 +90,8 @@ def check_blame(cell, culprit, status, work):
     assert not blamed, f"another is blamed; {context}"
     if cell.is_in([*HARMLESS, *CONTINUING]):
         assert not stalled, f"work has stalled; {context}"
-    if not (cell.is_in(HARMLESS) or any(culprit in names for names in named)):
-        # Once a spare has taken a unit's place, the status lists that unit apart from the problems.
-        left = [f"unit {each.unit.id}" for each in status.left]
-        assert culprit in left, f"{culprit} is not named; {context}"
+    if not cell.is_in(HARMLESS):
+        assert any(culprit in names for names in named), f"{culprit} is not named; {context}"
 
 
 async def outlast_a_stall(work):
@@ -114,8 +112,7 @@ async def wait_until_healthy(cluster, work):
         if unproven := work.unproven(began):
             assert not is_late, f"no progress: {unproven}, errors: {work.errors}"
         else:
-            status = await cluster.status()
-            if not (problems := [*map(str, (*status.problems, *status.left))]):
+            if not (problems := [*map(str, (await cluster.status()).problems)]):
                 return
             assert not is_late, f"still degraded: {problems}"
         work.end_pauses(unproven)

@@ -161,7 +161,6 @@ def _problems(snapshot: ClusterStatus, *, in_full: bool) -> Iterator[Text]:
     rebuilding = ProblemCode.UNIT_REBUILDING
     messages = [(str(each), "red") for each in snapshot.problems if each.code is not rebuilding]
     messages += [(each, "red") for each in snapshot.holes]
-    messages += [(str(each), "yellow") for each in snapshot.left]
     if late := [each.problem.subject for each in overloads(snapshot).values()]:
         messages.append((f"overloaded: {', '.join(late)} (press s for details)", "yellow"))
     slowest = snapshot.slow_clients[: None if in_full else 3]

@@ -79,7 +79,7 @@ def snapshot_json(snapshots: Sequence[ClusterStatus]) -> State:
             for each in replica_rows(after)
         ],
         **_units_json(after, rebuilds),
-        "left": [{"unit": each.unit.id, "text": str(each)} for each in after.left],
+        "left": [{"unit": each.unit.id, "text": str(each.problem)} for each in after.left],
         "holes": list(after.holes),
         "slow_clients": list(map(slow_client_json, after.slow_clients)),
         "goals": [

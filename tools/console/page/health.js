@@ -48,7 +48,7 @@ function draw() {
     showHealth("bad", "out of date", ["The console does not respond, or is waiting for the cluster.", ...state.problems], notes);
   } else if (state) {
     showHealth(isDegraded ? "bad" : "good", isDegraded ? "degraded" : "healthy", state.problems, [
-      ...state.holes, ...state.left.map((each) => each.text), ...state.remarks,
+      ...state.holes, ...state.remarks,
       ...state.goals.map((each) => `in progress: ${each.text}: ${each.progress}`),
     ]);
   }

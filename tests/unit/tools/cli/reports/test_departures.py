@@ -27,10 +27,10 @@ def test_unit_is_named_with_the_epoch_in_which_it_left_last() -> None:
     (found,) = departures((BOTH, ONE_LEFT, BACK, LEFT_AGAIN), {UnitId(4)}, {4: 1_000_000.0})
     assert (found.unit, found.epoch, found.abandoned) == (BOTH.unit(UnitId(4)), 4, False)
     assert departures((BOTH, ONE_LEFT), {UnitId(1)}, {}) == ()
-    text = str(found)
+    text = str(found.problem)
     assert " at 1970-01-1" in text
     assert "start it again" in text
-    assert "at 1970" not in str(departures((BOTH, ONE_LEFT), {UnitId(4)}, {})[0])
+    assert "at 1970" not in str(departures((BOTH, ONE_LEFT), {UnitId(4)}, {})[0].problem)
 
 
 def test_unit_of_an_abandoned_chain_comes_back_only_formatted() -> None:
@@ -38,7 +38,7 @@ def test_unit_of_an_abandoned_chain_comes_back_only_formatted() -> None:
     after = layout(2, closed, Segment(Offset(9), None, PAIRS[:1]))
     found = departures((BOTH, after), {UnitId(3), UnitId(4)}, {})
     assert [(each.unit.id, each.abandoned) for each in found] == [(3, True), (4, True)]
-    assert "formatted again" in str(found[0])
+    assert "formatted again" in str(found[0].problem)
 
 
 def test_duration_is_formatted_with_useful_precision() -> None:
