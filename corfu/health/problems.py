@@ -89,7 +89,10 @@ class ProblemCode(enum.Enum):
 
     SERVICE_DOWN = _DEGRADED, "An expected gateway, archiver, mirror or backup is not running."
     SERVICE_STALLED = _DEGRADED, "A task of a service has made no progress for 30 seconds."
-    SERVICE_UNREACHABLE = _DEGRADED, "A gateway's address takes no connection from this machine."
+    SERVICE_UNREACHABLE = (
+        _DEGRADED,
+        "A gateway's address is unreachable from here, or from its peers.",
+    )
     ADDRESS_ELSEWHERE = _NOTE, "A gateway's address seems to be meant for another network."
     GATEWAY_CUT_OFF = _DEGRADED, "A gateway cannot reach the storage units or the archivers."
     LISTENER_MISSING = _DEGRADED, "A gateway lacks a listener that its clients need."

@@ -48,7 +48,8 @@ def service_problems(services: Sequence[ServiceStatus], contacts: Contacts) -> I
                 remedy = "read its log, and restart it if this lasts"
                 yield Problem(ProblemCode.SERVICE_STALLED, subject_of(report), text, remedy)
             peers = [each.report for each in services if each.report.kind is report.kind]
-            yield from reachability_problems(report, [e for e in running if e.kind is report.kind])
+            same_kind = [each for each in running if each.kind is report.kind]
+            yield from reachability_problems(report, same_kind, contacts)
             yield from _address_problems(report, peers, contacts)
         elif _is_down(service):
             text = f"{_title(report)} {state_text(service)}"
@@ -122,7 +123,10 @@ def _address_problems(
             why = error or "the host is unknown here"
             yield Problem(ProblemCode.ADDRESS_ELSEWHERE, subject_of(report), f"{text} ({why})")
         else:
-            remedy = "check the firewall, and the address that it advertises"
+            remedy = (
+                "run corfu status on a client's machine. If only this one is blocked, allow its "
+                "connections; otherwise check the firewall and the advertised address"
+            )
             code = ProblemCode.SERVICE_UNREACHABLE
             yield Problem(code, subject_of(report), f"{text} ({error})", remedy)
 

@@ -14,6 +14,7 @@ from corfu.gateway.pulsar.service import PulsarTopicSettings
 from corfu.health.services import service_problems
 from corfu.tools.lab.sim.gateway.kafka_hosts import GatewayHost
 from corfu.tools.lab.sim.gateway.pulsar_hosts import PulsarHost
+from corfu.types import Address
 from tests.health import texts
 from tests.sim import archived_topics
 from tests.sim.archive.cluster import archive_test
@@ -41,9 +42,9 @@ async def rejoined(host):
             await asyncio.sleep(0.5)
 
 
-async def problems(scenario):
+async def problems(scenario, contacts=()):
     async with await scenario.log() as log:
-        return texts(service_problems(await read_services(log), {}))
+        return texts(service_problems(await read_services(log), dict(contacts)))
 
 
 def slot_changes(scenario):
@@ -123,10 +124,42 @@ async def test_gateway_whose_port_is_blocked_leads_nothing_until_it_is_open(scen
     reply = await others[0].connect().ask(m.MetadataRequest([], False))
     assert {each.host for each in reply.brokers} == {host.name for host in others}
     (problem,) = await problems(scenario)
-    assert f"takes no connection from other gateways at {blocked.name}:9092" in problem
+    assert "at gateway1:9092 from the other gateways (gateway2:9092, gateway3:9092), so" in problem
     blocked.is_port_blocked = False
     await scenario.settled()
     assert not await problems(scenario)
+
+
+@scenario_test(gateways=2)
+async def test_gateway_behind_nat_is_reported_and_sends_its_clients_to_the_other(scenario):
+    hidden, other = await leader_and_other(scenario)
+    client, accept = hidden.connect(), scenario.tcp_hosts[hidden.name]
+    assert await produce(client, batch("a")) == [0]
+
+    async def drop():
+        return "no reply"
+
+    scenario.tcp_hosts[hidden.name] = drop
+    await asyncio.sleep(25)
+    reply = await client.ask(m.MetadataRequest(None, False))
+    (broker,), (topic,) = reply.brokers, reply.topics
+    assert (broker.host, topic.partitions[0].leader_id) == (other.name, broker.node_id)
+    reply = await client.ask(m.FindCoordinatorRequest(coordinator_keys=["g"]))
+    assert reply.coordinators[0].host == other.name
+    assert await produce(other.connect(), batch("b")) == [1]
+    (problem,) = await problems(scenario, {Address(hidden.name, 9092): ""})
+    assert f"gateways ({other.name}:9092), although it does from this machine, so it" in problem
+    scenario.tcp_hosts[hidden.name] = accept
+    await rejoined(hidden)
+
+
+@scenario_test(gateways=1)
+async def test_lone_gateway_that_the_caller_cannot_reach_is_reported_but_serves(scenario):
+    await scenario.create("t")
+    await asyncio.sleep(25)
+    (problem,) = await problems(scenario, {Address("gateway1", 9092): "no reply"})
+    assert "from this machine at gateway1:9092 (no reply): run corfu status on a client" in problem
+    assert await produce(scenario.gateways[0].connect(), batch("a")) == [0]
 
 
 @scenario_test(gateways=2)
