@@ -15,6 +15,8 @@ import pytest
 from corfu.health import checks, replicas, services
 from corfu.health.problems import CLUSTER
 from corfu.messages import ServiceKind
+from corfu.sequencer.handlers.gateway_ranking import GatewayRanking
+from corfu.sequencer.leader.transfer import LeadershipTransfer
 
 from .matrix_cluster import ROLES, MatrixCluster
 from .matrix_faults import FAULTS
@@ -36,7 +38,7 @@ IMPOSSIBLE = {
 HARMLESS = {
     "*-clock_*": "No timeout uses a wall clock.",
     "replica-*-without_archivers": "Archivers need only the leader, which hands over.",
-    "unit-*-without_archivers": "Archivers read from the other units of the chain.",
+    "unit-*-without_archivers": "Archivers can read from the chain's other units.",
     "mirror-*-without_archivers": "A mirror reads only young records of its target.",
 }
 """The cells whose status may be healthy. No work may stall in them."""
@@ -166,4 +168,22 @@ def test_status_names_the_culprit_among_all_kinds(cell):
 def test_matrix_fails_without_a_check(monkeypatch, check, cell):
     monkeypatch.setattr(checks, "CHECKS", [each for each in checks.CHECKS if each is not check])
     with pytest.raises(AssertionError, match="is not named"):
+        run(cell, [cell.kind])
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    ("method", "cell", "error"),
+    [
+        ((GatewayRanking, "update"), Cell("kafka", "leader", "port_blocked"), "work has stalled"),
+        (
+            (LeadershipTransfer, "record"),
+            Cell("replica", "leader", "without_archivers"),
+            "another is blamed",
+        ),
+    ],
+)
+def test_matrix_fails_if_the_culprit_keeps_its_role(monkeypatch, method, cell, error):
+    monkeypatch.setattr(*method, lambda *_: None)
+    with pytest.raises(AssertionError, match=error):
         run(cell, [cell.kind])
