@@ -89,6 +89,6 @@ def network_remarks(status: ClusterStatus) -> Iterator[Problem]:
     if hosts := sorted({at.host for at, size in sizes.items() if size < RECEIVE_BUFFER_BYTES_MIN}):
         text = (
             f"servers at {', '.join(hosts)} have socket buffers of only "
-            f"{size_text(min(sizes.values()))}, so bursts of datagrams are lost"
+            f"{size_text(min(sizes.values()))}, which limits the rate on fast networks"
         )
         yield Problem(ProblemCode.NETWORK_SETTINGS, CLUSTER, text, _BUFFER_REMEDY)

@@ -6,7 +6,8 @@ A driver uses `core.Link`, which combines these parts:
   and whose timers are in `deadlines`. `peers` has each peer's round-trip estimate and congestion
   window. `outbox` packs frames into datagrams, and `keepalive` keeps firewalls open.
   `path_mtu` and `path_raising` find the datagram size of each path, and store it in `path_sizes`.
-  `path_segmentation` finds the paths that lose segmented sends.
+  `path_segmentation` finds the paths that lose segmented sends, and `receive_buffers` has the sizes
+  of the peers' buffers.
 - Receiving: `reassembly` joins fragments, and `foreign_clusters` detects other clusters.
 - Server protection: `address_validation` prevents traffic amplification, and `transfer_quota`
   limits the memory of large replies.

@@ -61,7 +61,8 @@ class FragmentAck(NamedTuple):
 
     All fragments below `base` have arrived. `bits` is a bitmap of the next `covered` fragments, in
     which bit 0 is fragment `base`. Later fragments are not reported. `serial` is the serial of the
-    answered probe. If it is 0, `trigger` is the fragment whose arrival caused the ack.
+    answered probe. If it is 0, `trigger` is the fragment whose arrival caused the ack. In the
+    answer to a keepalive or validation probe, it is the receive buffer's size in KiB, or 0.
     """
 
     kind: int

@@ -29,6 +29,7 @@ from corfu.link.control import (
     REFUSAL,
     ROUTE_SEQUENCE,
     VALIDATION_PROBE,
+    FragmentAck,
     FragmentProbe,
     decode_ack,
     decode_probe,
@@ -51,6 +52,9 @@ if TYPE_CHECKING:
     from corfu.fastpath._native import Endpoint
 
 _DISCOVERY_KINDS = codec.OPEN_KINDS | LINK_KINDS
+
+_PEER_PROBES = (KEEPALIVE_PROBE, VALIDATION_PROBE)
+"""The probes whose acks advertise the size of the receive buffer."""
 
 
 def _is_discovery(frame: Frame) -> bool:
@@ -79,6 +83,7 @@ class Link:
         denials: Access denials from servers, kept until `take_denials` is called.
         reply_routes: The addresses of clients behind NAT.
         paths: The prober of datagram sizes, which the driver schedules.
+        receive_buffers: The sizes of the peers' buffers. The driver sets that of its socket.
     """
 
     def __init__(
@@ -115,6 +120,7 @@ class Link:
         self.outgoing: Callable[[], list[tuple[bytes, Address]]] = self._outbox.take
         """Returns the datagrams to send, and removes them from the outbox."""
         self._sender = Sender(settings, rng, self._outbox, self.counters)
+        self.receive_buffers = self._sender.receive_buffers
         self.paths = PathProber(
             self._outbox,
             self._admit_path_probe,
@@ -404,6 +410,24 @@ class Link:
             self._outbox.put_control(sender, FRAGMENT_ACK, header, ack)
         self._validator.challenge(sender, frame.request, now)
 
+    def _handle_ack(self, ack: FragmentAck, frame: Frame, sender: Address, now: float) -> None:
+        if ack.serial and ack.kind in _PEER_PROBES:
+            self.receive_buffers.on_advertised(sender, ack.trigger)
+        if ack.kind == KEEPALIVE_PROBE:
+            has_route = frame.request.sequence == ROUTE_SEQUENCE
+            self._keepalives.on_ack(sender, frame.offset, now, has_route=has_route)
+            if self._keepalives.needs_routes:
+                self._send_keepalives(now)
+        elif ack.kind == VALIDATION_PROBE and frame.offset:
+            self.paths.on_ack(sender, ack.serial, frame.offset, now)
+        elif ack.kind == VALIDATION_PROBE:
+            for reply in self._validator.on_response(sender, ack.serial, now):
+                self._sender.send(sender, reply, now)
+            if self._validator.is_validated(sender, now):
+                self.reply_routes.on_validated(sender)
+        else:
+            self._sender.on_ack(ack, frame, sender, now)
+
     def _handle_control(self, frame: Frame, sender: Address, now: float) -> None:
         try:
             if frame.kind == REFUSAL and frame.request.client == self._session:
@@ -411,27 +435,16 @@ class Link:
             elif frame.fragments > 1 or frame.kind not in (FRAGMENT_ACK, FRAGMENT_PROBE):
                 self.counters.drops["kind"] += 1
             elif frame.kind == FRAGMENT_ACK:
-                ack = decode_ack(frame.payload)
-                if ack.kind == KEEPALIVE_PROBE:
-                    has_route = frame.request.sequence == ROUTE_SEQUENCE
-                    self._keepalives.on_ack(sender, frame.offset, now, has_route=has_route)
-                    if self._keepalives.needs_routes:
-                        self._send_keepalives(now)
-                elif ack.kind == VALIDATION_PROBE and frame.offset:
-                    self.paths.on_ack(sender, ack.serial, frame.offset, now)
-                elif ack.kind == VALIDATION_PROBE:
-                    for reply in self._validator.on_response(sender, ack.serial, now):
-                        self._sender.send(sender, reply, now)
-                    if self._validator.is_validated(sender, now):
-                        self.reply_routes.on_validated(sender)
-                else:
-                    self._sender.on_ack(ack, frame, sender, now)
+                self._handle_ack(decode_ack(frame.payload), frame, sender, now)
             else:
                 kind, serial = decode_probe(frame.payload)
                 key = ReassemblyKey(
                     sender, kind, frame.flags, frame.request, frame.epoch, frame.offset
                 )
-                payload = encode_ack(self._reassembly.ack_probe(key, kind, serial))
+                ack = self._reassembly.ack_probe(key, kind, serial)
+                if kind in _PEER_PROBES:
+                    ack = ack._replace(trigger=self.receive_buffers.own_kib)
+                payload = encode_ack(ack)
                 if kind == KEEPALIVE_PROBE:
                     self._answer_keepalive(frame, payload, sender, now)
                 else:

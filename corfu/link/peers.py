@@ -57,6 +57,12 @@ A congested path loses more than that, and a merely lossy path would otherwise b
 SPARE_BYTES_MAX = 16 << 10
 """The maximum bytes that may be lost at once without halving the window."""
 
+BUFFER_DRAIN_S = 0.001
+"""A peer with a small buffer is sent at most its size in this time, or in a shorter round trip.
+
+The datagrams on a longer path do not occupy the buffer.
+"""
+
 RETRIES_PER_S = 20.0
 """Time-based refill of the retry budget, so that requests to a silent peer are still retried."""
 
@@ -152,9 +158,14 @@ class Peer:
         round_trip_s = 0.0 if self.mean is None else self._shortest_ever
         self.send_queue += self.reads.admit(round_trip_s, now)
 
-    def fits(self, size: int) -> bool:
+    def fits(self, size: int, receive_window: float = math.inf) -> bool:
         """Return True if the window has room for `size` bytes. An empty window admits any size."""
-        return not self.in_flight or self.in_flight + size <= self.window
+        return not self.in_flight or self.in_flight + size <= min(self.window, receive_window)
+
+    def receive_window(self, small_buffer: int | None) -> float:
+        """Return the limit on the bytes of transfers in flight that a small buffer imposes."""
+        round_trip_s = 0.0 if self.mean is None else self._shortest_ever
+        return (small_buffer or math.inf) * max(1.0, round_trip_s / BUFFER_DRAIN_S)
 
     def on_send(self, size: int) -> None:
         """Count `size` bytes as in flight."""

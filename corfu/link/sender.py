@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from corfu import codec
 from corfu.cluster.addresses import is_loopback
-from corfu.codec import Encoded, Frame
+from corfu.codec import HEADER_BYTES, Encoded, Frame
 from corfu.config import BURST_BYTES_MAX, LinkSettings
 from corfu.core.scheduler import REPLICA_INSPECTIONS
 from corfu.link.control import ATTEMPT_MASK, COMPLETE, FLAG_TRANSFER, FragmentAck, gaps_in
@@ -16,8 +16,9 @@ from corfu.link.counters import LinkCounters
 from corfu.link.deadlines import DeadlineHeap
 from corfu.link.native_transfers import NativeTransfers
 from corfu.link.outbox import FrameOutbox, MessageKey
-from corfu.link.peers import Peer
+from corfu.link.peers import QUEUE_S_MAX, Peer
 from corfu.link.read_window import PARKED_HOLD_S, uncounted_max
+from corfu.link.receive_buffers import SMALL_BUFFER_BURST_BYTES_MAX, ReceiveBuffers
 from corfu.link.transfer import BodyTransfer, PendingRequest
 from corfu.link.transfer_quota import TransferQuota
 from corfu.messages import (
@@ -82,12 +83,14 @@ class Sender:
         self._peers: dict[Address, Peer] = {}
         self._native: NativeTransfers | None = None
         self.timers: DeadlineHeap[PendingRequest | BodyTransfer | NativeTransfers] = DeadlineHeap()
+        self.receive_buffers = ReceiveBuffers()
         self.quota = TransferQuota(settings.transfers_bytes_max)
         """The memory used by large one-way messages."""
 
     def use_fast_path(self, endpoint: Endpoint) -> None:
         """See `Link.use_fast_path`."""
         endpoint.enable_transfers(self._settings, bytes(sorted(REPLY_KINDS)), self._attempts)
+        self.receive_buffers.on_change = endpoint.set_receive_buffer
         if self._native is None:
             self._native = NativeTransfers(endpoint, self._outbox)
         else:
@@ -101,9 +104,15 @@ class Sender:
     def window(self, to: Address, now: float) -> int:
         """Return the congestion window that applied to the latest Write to a peer."""
         peer = self.peer(to, now)
+        window = peer.window
         if self._native is not None and peer.has_long_writes:
-            return self._native.endpoint.transfer_window(to) or peer.window
-        return peer.window
+            window = self._native.endpoint.transfer_window(to) or window
+        if peer.mean:
+            # A receive window prevents the losses that would reveal a slow link. The result is
+            # therefore at most what it lets pass in `QUEUE_S_MAX`.
+            receive_window = peer.receive_window(self.receive_buffers.small_size(to))
+            window = int(min(window, receive_window * QUEUE_S_MAX / peer.mean))
+        return window
 
     def collect_reply_progress(self) -> None:
         """Record the fragments of large replies that the fast path has received."""
@@ -131,7 +140,7 @@ class Sender:
 
     def send(self, to: Address, wire: Encoded, now: float) -> None:
         """Send a message once; see `Link.send`."""
-        frames = self._outbox.burst(to, wire) if wire.size <= BURST_BYTES_MAX else []
+        frames = [] if self._is_transfer(to, wire) else self._outbox.burst(to, wire)
         if len(frames) == 1:
             self._outbox.put_burst(to, wire, frames)
             return
@@ -165,7 +174,7 @@ class Sender:
         park_s = message.wait_ms / 1000 if isinstance(message, Read) else 0.0
         peer = self.peer(to, now)
         peer.is_server = True
-        large = wire.size > BURST_BYTES_MAX
+        large = self._is_transfer(to, wire)
         if type(message) is Write:
             peer.has_long_writes = large
         frames = [] if large else self._outbox.burst(to, wire)
@@ -436,6 +445,17 @@ class Sender:
 
     # Transfers.
 
+    def _is_transfer(self, to: Address, wire: Encoded) -> bool:
+        """Return True if a message is too long for a burst to this peer.
+
+        A reader requests only the replies that it has room for, and reads have their own window.
+        """
+        if wire.size <= SMALL_BUFFER_BURST_BYTES_MAX:
+            return False
+        has_own_limit = wire.kind in REPLY_KINDS or wire.kind in _WINDOWED_KINDS
+        is_buffer_small = self.receive_buffers.small_size(to) is not None
+        return wire.size > BURST_BYTES_MAX or (is_buffer_small and not has_own_limit)
+
     def _begin_request_transfer(self, pending: PendingRequest, now: float) -> None:
         wire = pending.wire
         key = MessageKey(pending.to, wire.kind, wire.request, wire.epoch, wire.offset)
@@ -469,11 +489,15 @@ class Sender:
         pending: PendingRequest | None = None,
     ) -> BodyTransfer:
         self._attempts = self._attempts + 1 & ATTEMPT_MASK
+        limit = self._outbox.sizes.limit(key.to)
+        if HEADER_BYTES + wire.size <= limit:
+            # A transfer has at least two fragments.
+            limit = HEADER_BYTES + -(-wire.size // 2)
         transfer = BodyTransfer(
             key.to,
             wire,
             flags=FLAG_TRANSFER | self._attempts,
-            datagram_bytes_max=self._outbox.sizes.limit(key.to),
+            datagram_bytes_max=limit,
             budget_s=budget_s,
             pending=pending,
         )
@@ -590,8 +614,9 @@ class Sender:
     def _send_fragments(self, transfer: BodyTransfer, peer: Peer, now: float) -> bool:
         """Send fragments while the window has room. Return False if the window stopped any."""
         sent, sent_new, has_room = False, False, True
+        receive_window = peer.receive_window(self.receive_buffers.small_size(transfer.to))
         while transfer.probe_sent_at is None and has_room and (size := transfer.next_size):
-            has_room = peer.fits(size)
+            has_room = peer.fits(size, receive_window)
             if has_room:
                 frame, resent = transfer.next_frame(self._outbox.cluster, now)
                 peer.on_send(size)

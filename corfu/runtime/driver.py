@@ -301,6 +301,8 @@ class Driver:
         if paths.raiser is not None:
             paths.raiser.unfragmented_bytes_max = self._datagrams.unfragmented_bytes_max
             paths.raiser.on_change = self._set_fast_path_size
+        if isinstance(self._datagrams, BufferedDatagrams):
+            self.link.receive_buffers.set_own(granted_bytes(self._datagrams.recv_buffer_bytes))
         if self._datagrams.segments:
             paths.segmentation.on_change = self._datagrams.set_segmentation
             paths.segmentation.send_probes = self._send_segmentation_probes

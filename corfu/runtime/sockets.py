@@ -98,7 +98,7 @@ async def bound_socket(
         limit = "net.core.rmem_max" if is_linux() else "kern.ipc.maxsockbuf"
         warn(
             f"the receive buffer has {granted} bytes where {BUFFER_BYTES} were asked for: "
-            f"bursts will be lost; raise {limit}"
+            f"that limits the rate on fast networks; raise {limit}"
         )
     return sock, Address(*sock.getsockname()[:2])
 

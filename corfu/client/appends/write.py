@@ -293,8 +293,8 @@ class Writer:
         self._before_send(entry)
         handed_over = entry.request
         outcome = await self._write(entry, granted)
-        if handed_over is not None and len(entry.body) > BURST_BYTES_MAX:
-            # After a deadline or an epoch change, `_write` has not taken over the transfer.
+        if handed_over is not None:
+            # After a deadline or an epoch change, `_write` has not taken over a transfer.
             self._endpoint.cancel_transfer(handed_over)
         if entry.unsettled is None:
             # No Write was sent with this token, and none will be.

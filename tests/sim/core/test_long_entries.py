@@ -219,9 +219,13 @@ def test_backlog_of_long_records_shares_entries_within_the_window(
     run(steps, native_share=native_share, link=link, latency=NO_STALLS)
 
 
+@pytest.mark.parametrize("buffer_bytes", [100_000, 4 << 20])
 @pytest.mark.parametrize("native_share", [0.0, 1.0])
-def test_long_entries_on_a_slow_link_take_no_tokens_that_they_cannot_use_in_time(native_share):
+def test_long_entries_on_a_slow_link_take_no_tokens_that_they_cannot_use_in_time(
+    native_share, buffer_bytes
+):
     async def steps(world, writer, _reader):
+        writer.endpoint.link.receive_buffers.set_own(buffer_bytes)
         await measure_round_trip(world, writer, receive_s=0)
         network, send, free_at = world.network, world.network._send, 0.0
 

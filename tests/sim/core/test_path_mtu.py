@@ -150,3 +150,23 @@ def test_released_client_answers_the_probes_of_segmented_sends():
 
     with released_clients():
         run(steps, route_bytes_max=1472, keys="on", replicas=1, native_share=1)
+
+
+@pytest.mark.rule("small-buffer-limits-window")
+@pytest.mark.parametrize(
+    ("keys", "native_share", "datagram_bytes"),
+    [("on", 1, 1200), ("off", 0, 65_000), ("off", 1, 65_000)],
+)
+def test_bulk_appends_to_small_receive_buffers_survive_loss(keys, native_share, datagram_bytes):
+    async def steps(world):
+        for unit in world.units:
+            unit.process.driver.link.receive_buffers.set_own(100_000)
+        log = await world.log()
+        world.network.path_faults += [PathFault([each.address], loss=0.01) for each in world.units]
+        records = [random.Random(number).randbytes(30_000) for number in range(40)]
+        async with asyncio.timeout(5):
+            positions = await asyncio.gather(*map(log.append, records))
+        assert [(await log.read(each)).data for each in positions] == records
+        assert world.units[0].process.driver.counters().retransmits > 0
+
+    run(steps, datagram_bytes_max=datagram_bytes, keys=keys, native_share=native_share, replicas=1)

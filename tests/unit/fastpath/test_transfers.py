@@ -207,6 +207,51 @@ async def test_reported_window_grows_with_transfers_to_a_far_peer(pair):
     assert sender.window_bytes(B) > 128 << 10
 
 
+async def unacknowledged_bytes(pair, sender, entry_bytes):
+    """Send Writes while all is lost, and return the bytes of their frames. Then let them finish."""
+    pair.frames.clear()
+    pair.drops = lambda frame: True
+    requests = [write(sender, BODY[:entry_bytes]) for _ in range(8)]
+    asks = asyncio.gather(*(sender.ask(B, each, 5) for each in requests))
+    await asyncio.sleep(0.001)
+    size = sum(len(each.payload) for each in pair.frames if each.kind == KIND_OF[Write])
+    pair.drops = lambda frame: False
+    await asks
+    assert all(each in pair.handled for each in requests)
+    return size
+
+
+@pytest.mark.rule("small-buffer-limits-window")
+@pytest.mark.parametrize("datagram_bytes", [1200, 65_000])
+@pytest.mark.parametrize("entry_bytes", [30_000, 100_000])
+@simulated
+async def test_transfers_fit_the_advertised_receive_buffer(pair, entry_bytes, datagram_bytes):
+    sender, receiver = pair.sender(datagram_bytes_max=datagram_bytes), pair.receiver()
+    sender.link.receive_buffers.set_own(200_000)
+    # A peer of an older release advertises 0.
+    for own, least, most in [
+        (0, 130_000, 200_000),
+        (4 << 20, 240_000, 1e6),
+        (1024, 50_000, 65_536),
+    ]:
+        receiver.link.receive_buffers.set_own(own)
+        for addresses in ([B], []):
+            sender.link.keep_alive(addresses, pair.loop.now)
+            sender.flush()
+            await asyncio.sleep(1)
+        assert least <= await unacknowledged_bytes(pair, sender, entry_bytes) <= most
+
+
+@pytest.mark.rule("small-buffer-limits-window")
+@simulated
+async def test_small_buffer_does_not_limit_a_long_path(pair):
+    sender, _ = pair.sender(), pair.receiver()
+    sender.link.receive_buffers.set_own(100_000)
+    pair.settings = in_order(0.002)
+    await sender.ask(B, write(sender), 1)
+    assert 350_000 < await unacknowledged_bytes(pair, sender, 60_000) <= 400_000
+
+
 @simulated
 async def test_quota_counts_a_message_once_and_does_not_limit_requests(pair):
     sender, _ = pair.sender(transfers_bytes_max=250_000), pair.receiver()

@@ -15,6 +15,7 @@ pub mod path_sizes;
 pub mod peer;
 pub mod proven;
 pub mod reassembly;
+pub mod receive_buffers;
 pub mod reply_routes;
 pub mod sessions;
 pub mod socket;

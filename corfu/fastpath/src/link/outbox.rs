@@ -122,6 +122,9 @@ impl Outbox {
             ..*head
         };
         let limit = self.sizes.limit(to);
+        if self.transfers.needs_flow_control(to, head.kind, total) {
+            return self.transfers.put(self.fragment(to, &head, pieces));
+        }
         if HEADER_BYTES + total <= limit {
             return self.queue.put(to, limit, &head, parts);
         }
@@ -169,7 +172,7 @@ impl Outbox {
         !self.replies.is_empty() || self.transfers.is_ready()
     }
 
-    /// Divides a message into fragments for the path to a peer.
+    /// Divides a message into at least two fragments for the path to a peer.
     pub fn fragment<'a>(
         &self,
         to: SocketAddr,
@@ -177,7 +180,10 @@ impl Outbox {
         pieces: impl Iterator<Item = Piece<'a>>,
     ) -> FragmentedMessage {
         let head = Head { cluster: self.cluster, ..*head };
-        FragmentedMessage::new(to, &head, pieces.collect(), self.sizes.limit(to))
+        let (body, limit): (GatherBuffer, _) = (pieces.collect(), self.sizes.limit(to));
+        let fits = HEADER_BYTES + body.len() <= limit;
+        let size = if fits { HEADER_BYTES + body.len().div_ceil(2) } else { limit };
+        FragmentedMessage::new(to, &head, body, size)
     }
 
     /// Queues an ack of the message with the flags, request id, epoch and offset of `about`.

@@ -37,6 +37,10 @@ const LOST_SHARE: usize = 50;
 /// Maximum bytes that may be lost at once without halving the window.
 const SPARE_BYTES_MAX: usize = 16 << 10;
 
+/// A peer with a small receive buffer is sent at most its size in this time, or in a round trip if
+/// that is shorter. The datagrams on a longer path do not occupy the buffer.
+const BUFFER_DRAIN_S: f64 = 0.001;
+
 const BACKOFF_MAX: u32 = 8;
 
 /// The timeouts and window sizes of Python's `LinkSettings`.
@@ -59,6 +63,8 @@ pub struct LinkSettings {
 /// The round-trip estimate and congestion window for one address.
 #[derive(Debug)]
 pub struct Peer {
+    /// The size of its receive buffer, if that is small. It limits only transfers.
+    pub small_buffer: Option<usize>,
     settings: LinkSettings,
     timeout: f64,
     variance: f64,
@@ -82,6 +88,7 @@ impl Peer {
     /// Creates a peer without round-trip samples.
     pub fn new(settings: LinkSettings) -> Self {
         Self {
+            small_buffer: None,
             settings,
             timeout: settings.retransmit_s_initial,
             variance: 0.0,
@@ -127,7 +134,13 @@ impl Peer {
 
     /// Returns true if the window has room for `size` more bytes. An empty window admits any size.
     pub fn fits(&self, size: usize) -> bool {
-        self.in_flight == 0 || self.in_flight + size <= self.window
+        self.in_flight == 0 || self.in_flight + size <= self.window.min(self.receive_window())
+    }
+
+    fn receive_window(&self) -> usize {
+        let round_trip_s = if self.mean.is_some() { self.nearest } else { 0.0 };
+        let buffers = (round_trip_s / BUFFER_DRAIN_S).max(1.0);
+        self.small_buffer.map_or(usize::MAX, |size| (size as f64 * buffers) as usize)
     }
 
     /// Counts `size` bytes as in flight, and returns the request's send number.

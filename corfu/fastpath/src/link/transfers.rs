@@ -8,6 +8,7 @@ use crate::link::control::{AckState, FLAG_TRANSFER, FragmentAck};
 use crate::link::datagrams::{DatagramQueue, FragmentedMessage};
 use crate::link::frame::{Head, Request};
 use crate::link::peer::{LinkSettings, Peer};
+use crate::link::receive_buffers::{ReceiveBuffers, SMALL_BUFFER_BURST_BYTES_MAX};
 use crate::link::transfer::Transfer;
 
 /// The number of peers above which idle ones are forgotten.
@@ -86,6 +87,8 @@ impl Destination {
 pub struct Transfers {
     /// The settings. The default admits no message.
     pub settings: TransferSettings,
+    /// The sizes of the peers' receive buffers.
+    pub receive_buffers: ReceiveBuffers,
     /// The attempt number of the latest transfer.
     pub attempt: u8,
     /// The number of probes sent.
@@ -138,6 +141,14 @@ impl Transfers {
     /// Returns the congestion state of a peer that has had a transfer.
     pub fn peer(&self, to: SocketAddr) -> Option<&Peer> {
         self.destinations.get(&to).map(|destination| &destination.peer)
+    }
+
+    /// Returns true if a message must be a transfer because its receiver's buffer is small. A
+    /// reader requests only the replies that it has room for.
+    pub fn needs_flow_control(&self, to: SocketAddr, kind: u8, size: usize) -> bool {
+        size > SMALL_BUFFER_BURST_BYTES_MAX
+            && self.receive_buffers.small_size(to).is_some()
+            && !self.settings.reply_kinds.contains(&kind)
     }
 
     /// Returns true if `send` may have something to send.
@@ -325,7 +336,9 @@ impl Transfers {
         self.reply_bytes += reply_size;
         self.ready.insert(message.to);
         self.wake_at(now + budget_s);
+        let small_buffer = self.receive_buffers.small_size(message.to);
         let destination = self.destination(message.to);
+        destination.peer.small_buffer = small_buffer;
         destination.reply_bytes += reply_size;
         destination.transfers.push_back(Scheduled {
             transfer: Transfer::new(message),

@@ -164,6 +164,19 @@ impl Endpoint {
         caught(|| self.endpoint.outbox.set_path_size(address, size, now))
     }
 
+    /// See `ReceiveBuffers.on_change` in `corfu/link/receive_buffers.py`.
+    fn set_receive_buffer(
+        &mut self,
+        address: Option<&Bound<'_, PyAny>>,
+        size: Option<usize>,
+    ) -> PyResult<()> {
+        let to = address.map(address::from_python).transpose()?;
+        if to != Some(None) {
+            self.endpoint.outbox.transfers.receive_buffers.set(to.flatten(), size);
+        }
+        Ok(())
+    }
+
     /// True if `take_large_sent` would return anything.
     #[getter]
     fn has_large_sent(&self) -> bool {
