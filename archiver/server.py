@@ -165,7 +165,7 @@ async def _run(
         process.start()
         # The imported modules are long-lived, so scanning them repeatedly would only cause pauses.
         gc.freeze()
-        with reporting_drops(datagrams, log.write_line):
+        with reporting_drops(datagrams, log.write_line, has_keys=bool(options.keys)):
             raise await failures.get()
     finally:
         announcing.cancel()

@@ -580,4 +580,4 @@ async def _serve(options: argparse.Namespace, keys: tuple[ClusterKey, ...], log:
     _check_exposure(process, endpoint, read_policy(run.ports["disk"]), log)
     identity = process.core.identity
     announce_ready(log, f"replica {identity.replica}", identity.cluster, datagrams.address)
-    await run.serve(process)
+    await run.serve(process, has_keys=bool(keys))

@@ -359,7 +359,7 @@ async def _serve(
     idle = "" if process.serves else ", serving nothing until the cluster has dropped it"
     announce_ready(log, f"unit {identity.unit}", identity.cluster, datagrams.address, idle)
     try:
-        await run.serve(process)
+        await run.serve(process, has_keys=bool(keys))
     except _NewIncarnation:
         run.close()
         return not run.is_stopping

@@ -120,9 +120,13 @@ def new_loop() -> asyncio.AbstractEventLoop:
 
 
 @contextlib.contextmanager
-def reporting_drops(datagrams: BoundDatagrams, warn: Callable[[str], None]) -> Iterator[None]:
+def reporting_drops(
+    datagrams: BoundDatagrams, warn: Callable[[str], None], *, has_keys: bool
+) -> Iterator[None]:
     """While active, periodically warn of datagrams dropped by a full receive buffer."""
-    watching = asyncio.get_running_loop().create_task(_report_drops(datagrams, overflows(), warn))
+    # Only a server with keys has a socket filter.
+    full = overflows() if has_keys else None
+    watching = asyncio.get_running_loop().create_task(_report_drops(datagrams, full, warn))
     try:
         yield
     finally:
@@ -135,11 +139,11 @@ async def _report_drops(
     seen = reported = 0
     while True:
         await asyncio.sleep(DROP_REPORT_INTERVAL_S)
-        drops, full_before, full = datagrams.drops() - seen, full, overflows()
+        drops = datagrams.drops() - seen
         seen += drops
-        if full is not None and full_before is not None:
+        if full is not None and (full_now := overflows()) is not None:
             # A socket's drop count includes what its filter rejects.
-            drops = min(drops, full - full_before)
+            drops, full = min(drops, full_now - full), full_now
         if drops > 0:
             reported += drops
             warn(
@@ -253,9 +257,9 @@ class ServerRun:
             self.ports["worker"].close()
             raise
 
-    async def serve(self, process: ServerProcess) -> None:
+    async def serve(self, process: ServerProcess, *, has_keys: bool) -> None:
         """Wait for a signal and drain the process, or kill it and raise its failure."""
-        with reporting_drops(self.ports["datagrams"], self.ports["log"]):
+        with reporting_drops(self.ports["datagrams"], self.ports["log"], has_keys=has_keys):
             await self._ended.wait()
         if self._failure is None:
             await process.drain()

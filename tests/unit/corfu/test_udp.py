@@ -300,8 +300,9 @@ def test_kernel_drops_are_read_for_this_socket(run: Run, bind_udp: Bind) -> None
     run(main())
 
 
+@pytest.mark.parametrize("has_keys", [False, True])
 def test_kernel_drops_are_logged_once(
-    run: Run, bind_udp: Bind, monkeypatch: pytest.MonkeyPatch
+    run: Run, bind_udp: Bind, monkeypatch: pytest.MonkeyPatch, has_keys: bool
 ) -> None:
     monkeypatch.setattr("corfu.runtime.serving.DROP_REPORT_INTERVAL_S", 0.001)
 
@@ -314,7 +315,7 @@ def test_kernel_drops_are_logged_once(
             lines.append(text)
             logged.set()
 
-        with reporting_drops(b, log):
+        with reporting_drops(b, log, has_keys=has_keys):
             size = 60_000
             a.send([(bytes(size), b.address)] * (2 * b.recv_buffer_bytes // size))
             await logged.wait()
@@ -333,7 +334,7 @@ def test_drops_are_not_logged_while_no_buffer_was_full(run, monkeypatch):
         monkeypatch.setattr("corfu.runtime.serving.DROP_REPORT_INTERVAL_S", 0)
         monkeypatch.setattr("corfu.runtime.serving.overflows", lambda: 7)
         with reporting_drops(
-            SimpleNamespace(drops=lambda: polls.put_nowait(1) or 100), lines.append
+            SimpleNamespace(drops=lambda: polls.put_nowait(1) or 100), lines.append, has_keys=True
         ):
             await polls.get()
         assert lines == []
