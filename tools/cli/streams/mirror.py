@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 
 import click
 
 import corfu
+from corfu.api.retries import LASTING_ERRORS, retry
 from corfu.client.log_client import LogClient
-from corfu.errors import AccessError, AppendError, UnavailableError
+from corfu.errors import AccessError, AppendError, CorfuError, UnavailableError
 from corfu.gateway.core.tasks import run_until_first
 from corfu.keys import Role
 from corfu.refusals import without_remedy
@@ -49,7 +51,7 @@ from corfu.tools.mirror.status import MirrorMonitor, MirrorStatus, read_differen
 
 SOURCE_CREDENTIAL = "source.key"
 
-_PROGRESS_S, _LAST_COMMIT_S = 5.0, 1.0
+_PROGRESS_S, _LAST_COMMIT_S, _RETRY_S = 5.0, 1.0, 1.0
 
 
 @click.group(
@@ -172,18 +174,28 @@ def run_mirror(
 
     async def copy() -> None:
         async with AsyncExitStack() as logs:
-            target = await logs.enter_async_context(corfu.connect(cluster, timeout=timeout))
+            target = await _when_available(
+                "this cluster",
+                lambda: logs.enter_async_context(corfu.connect(cluster, timeout=timeout)),
+            )
             if not is_admin and await state_table(target, name).get(STATE_KEY) is None:
                 require_role(Role.ADMIN, "creating a mirror, which repeats its source's erasures,")
             key = from_key or find_credential_key(SOURCE_CREDENTIAL)
             # This cluster's key is not valid in the source.
             for variable in (KEY_VARIABLE, CREDENTIALS_VARIABLE):
                 os.environ.pop(variable, None)
-            opening = corfu.connect(
-                source, key=key, timeout=timeout, dictionary=dictionaries, settings=SOURCE_SETTINGS
+            connect = partial(
+                corfu.connect,
+                source,
+                key=key,
+                timeout=timeout,
+                dictionary=dictionaries,
+                settings=SOURCE_SETTINGS,
             )
             try:
-                other = await logs.enter_async_context(opening)
+                other = await _when_available(
+                    "its source", lambda: logs.enter_async_context(connect())
+                )
             except AccessError as error:
                 why = without_remedy(error)
                 advice = (
@@ -214,6 +226,14 @@ def run_mirror(
         run(copy())
     except MirrorStoppedError as error:
         raise CommandError(str(error), Status.NO) from None
+
+
+async def _when_available(cluster: str, connect: Callable[[], Awaitable[LogClient]]) -> LogClient:
+    async def pause(error: CorfuError) -> None:
+        warn(f"the mirror waits for {cluster}: {error}")
+        await asyncio.sleep(_RETRY_S)
+
+    return await retry(connect, pause, ends_on=LASTING_ERRORS)
 
 
 def _predecessor(
