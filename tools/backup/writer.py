@@ -34,7 +34,7 @@ from corfu.sequencer.state.archive import progress_of
 from corfu.sequencer.state.directory import HASH_CHAIN, Kind
 from corfu.sequencer.state.erasures import erasures_of
 from corfu.sequencer.state.marks import log_start_of
-from corfu.text.display import size_text
+from corfu.text.display import counted, size_text
 from corfu.types import Address, ClusterId, Offset, Range, State
 from corfu.version import installed_version
 
@@ -80,6 +80,8 @@ _RETRY_S = 5.0
 _MAKE_ROOM_S = 300.0
 _ARCHIVER_RETRY_S = 0.5
 _REPORT_S = 1.0
+_LISTING_SHARE = 50
+"""A backup that follows spends one part in this many of its time looking for missing files."""
 _TASK = "add a restore point"
 _ROW_COST_BYTES = 100
 """The memory of a buffered row, beyond its entry. It counts towards the size of a file."""
@@ -97,6 +99,7 @@ class BackupSettings(Struct, frozen=True, kw_only=True):
         small_files_max: Beyond this many small entry files, a new series merges them.
         list_length_min: The minimum number of files in a list that indexes share.
         rechecks: Whether the first point lists the whole store, even if it continues a series.
+            `follow` then repeats that as often as `_LISTING_SHARE` allows.
     """
 
     keep_s: int | None = None
@@ -154,6 +157,7 @@ class BackupWriter:
         self._last: RestorePoint | None = None
         self.cleanup_error: StoreError | None = None
         self._must_list = settings.rechecks
+        self._recheck_at = 0.0
         self._is_listed = False
         """Whether `_listing` comes from a listing of the whole store for this point."""
         self._has_checked_room = False
@@ -174,6 +178,7 @@ class BackupWriter:
             while True:
                 next_at = endpoint.now() + self._settings.interval_s
                 tasks.progressed(_TASK)
+                self._must_list |= self._settings.rechecks and endpoint.now() >= self._recheck_at
                 try:
                     on_point(await self.add_point())
                     tasks.succeeded(_TASK)
@@ -261,15 +266,19 @@ class BackupWriter:
     async def _read_newest(self) -> NewestSeries:
         """Return the newest series. The whole store is listed only if it cannot be continued."""
         is_current, self._is_current, found = self._is_current, False, None
-        if is_current:
-            found = self._own_series()
-        elif not self._must_list:
-            found = await read_marked_series(self._store, self._cluster)
+        if not self._must_list:
+            found = (
+                self._own_series()
+                if is_current
+                else await read_marked_series(self._store, self._cluster)
+            )
         is_before_pruning = is_current and (self._index.series + 1) % self._pruning_interval
         self._is_listed = False
         if found is None or not (is_before_pruning or self._can_continue(found)):
             self._progress("listing the backup")
+            began = self._log.endpoint.now()
             found = await read_newest_series(self._store, await list_backup(self._store))
+            self._recheck_at = began + _LISTING_SHARE * (self._log.endpoint.now() - began)
             self._is_listed = True
             self._pruning_interval = pruning_interval(len(index_names(found.listing.named)))
         return found
@@ -296,6 +305,12 @@ class BackupWriter:
         found = await self._read_newest()
         for problem in found.problems:
             self._warn(f"{problem}: run corfu backup verify")
+        files = () if found.newest is None else found.newest.files()
+        if missing := sum(not found.listing.has(file) for file in files):
+            self._warn(
+                f"the backup lacks {counted(missing, 'file')}. New restore points are complete, "
+                "but earlier ones may not be: run corfu backup verify"
+            )
         self._listing = found.listing
         self._last = found.last
         if (index := await self._next_index(found)) is not self._index:
