@@ -77,7 +77,8 @@ class Poller:
             with console.capture() as captured:
                 console.print(top.screen([self.snapshot], top.View({"problems"})))
             assert all(each in captured.get() for each in found)
-            assert (": degraded" in captured.get()) == bool(found)
+            label = "outage" if self.snapshot.outages else "degraded"
+            assert (f": {label}" in captured.get()) == bool(found)
         return found
 
 

@@ -114,6 +114,8 @@ def screen(
     before = snapshots[-2] if len(snapshots) > 1 else after
     leader = "no leader" if after.leader is None else f"replica {after.leader.replica} leads"
     health = ("degraded", "bold red") if after.problems else ("healthy", "bold green")
+    if after.outages:
+        health = "outage", "bold red"
     if error:
         health = "out of date", "bold red"
     rebuilds = rebuilds_of(before.best, after.best, max(after.at - before.at, 1e-3))

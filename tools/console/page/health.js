@@ -47,7 +47,8 @@ function draw() {
   } else if (isOld) {
     showHealth("bad", "out of date", ["The console does not respond, or is waiting for the cluster.", ...state.problems], notes);
   } else if (state) {
-    showHealth(isDegraded ? "bad" : "good", isDegraded ? "degraded" : "healthy", state.problems, [
+    const label = state.findings.some((each) => each.severity === "outage") ? "outage" : "degraded";
+    showHealth(isDegraded ? "bad" : "good", isDegraded ? label : "healthy", state.problems, [
       ...state.holes, ...state.remarks,
       ...state.goals.map((each) => `in progress: ${each.text}: ${each.progress}`),
     ]);
