@@ -14,6 +14,7 @@ from corfu.health.checks import checked
 from corfu.health.departures import Departure, departures
 from corfu.health.network import affected_units
 from corfu.health.problems import Problem, ProblemCode
+from corfu.health.services import FIRST_REPORT_S, awaited_kinds
 from corfu.health.status import ClusterStatus, Contacts, Probes, ServerSample
 from corfu.health.summary import is_up
 from corfu.messages import (
@@ -57,6 +58,8 @@ The leader closes fully replicated offsets once a second, so an older open offse
 _HOLE_SEARCH_OFFSETS = 4096
 """Number of offsets searched for holes. The first blocked ones show what blocks the rest."""
 
+_SERVICES_POLL_S = 0.5
+
 _PROBES_FRESH_S = 10.0
 """How long a poller reuses `Probes`, unless the layout or the set of running servers changes."""
 
@@ -70,11 +73,26 @@ async def collect_status(
 ) -> ClusterStatus:
     """Query the servers, and run all checks. Results of `before` are reused while they are valid.
 
-    `wall` returns the Unix time.
+    `wall` returns the Unix time. Without `before`, the services get time to find a new leader.
 
     Raises:
         UnavailableError: No replica responds.
     """
+    deadline = client.driver.now() + FIRST_REPORT_S
+    status = await _collect(client, cluster, budget_s, wall, before)
+    while before is None and awaited_kinds(status.services) and client.driver.now() < deadline:
+        await client.driver.sleep(_SERVICES_POLL_S)
+        status = await _collect(client, cluster, budget_s, wall, None)
+    return status
+
+
+async def _collect(
+    client: AdminClient,
+    cluster: str,
+    budget_s: float,
+    wall: Callable[[], float],
+    before: ClusterStatus | None,
+) -> ClusterStatus:
     # A problem that has outlasted the wait for the leader's probe is not waited for at each poll.
     is_confirmed = before is not None and awaits_probe(before)
     status = await (client.health if is_confirmed else client.confirmed_health)(cluster, budget_s)
@@ -88,6 +106,9 @@ async def collect_status(
         _departed_units(client, status, before, budget_s, wall),
         _archive(client, status, before, budget_s),
     )
+    if archive is not None and ServiceKind.ARCHIVER in awaited_kinds(services):
+        # The new leader's list is incomplete, so an archiver that it lacks may be running.
+        archive = replace(archive, archivers=None)
     status = replace(
         status, services=services, contacts=contacts, holes=holes, left=left, archive=archive
     )
@@ -125,6 +146,7 @@ async def _probes(
     if (
         before is not None
         and client.driver.now() < before.probes.at + _PROBES_FRESH_S
+        and not awaited_kinds(before.services)
         and (before.best.layout, _running(before)) == (status.best.layout, _running(status))
     ):
         return before.probes

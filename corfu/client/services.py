@@ -37,12 +37,17 @@ async def reporting(
 ) -> AsyncIterator[None]:
     """Send heartbeats, with the oldest of `log.tasks`, while the block runs.
 
-    The last one reports the block's end or its error. There is none after a cancellation.
+    The last one reports the block's end or its error. After a cancellation, nothing waits for its
+    reply. A gateway then sends none, because its stop is not clean.
     """
     heartbeats, last_error = asyncio.create_task(_repeat(log, describe, on_reply)), None
     try:
         yield
         last_error = ""
+    except asyncio.CancelledError:
+        if not (report := describe()).kind.is_gateway:
+            send_once(log, report, is_stopping=True)
+        raise
     except Exception as error:
         last_error = _error_text(error)
         raise
@@ -86,11 +91,19 @@ async def report_run(log: LogClient, report: ServiceReport) -> None:
     await _send(log, report, "")
 
 
-def send_once(log: LogClient, report: ServiceReport, error: Exception | None = None) -> None:
+def send_once(
+    log: LogClient,
+    report: ServiceReport,
+    error: Exception | None = None,
+    *,
+    is_stopping: bool = False,
+) -> None:
     """Send a heartbeat without waiting for the reply. One with an error is the last."""
     if (leader := log.internals.backend.cluster.leader) is not None:
         request, text = log.endpoint.new_request(), "" if error is None else _error_text(error)
-        log.endpoint.send(leader, ServiceHeartbeat(request, report, bool(text), text))
+        log.endpoint.send(
+            leader, ServiceHeartbeat(request, report, is_stopping or bool(text), text)
+        )
 
 
 def _error_text(error: Exception) -> str:

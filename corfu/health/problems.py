@@ -106,7 +106,7 @@ class ProblemCode(enum.Enum):
     CERTIFICATE_EXPIRED = _DEGRADED, "A gateway's certificate has expired."
     CERTIFICATE_EXPIRING = _NOTE, "A gateway's certificate expires within 14 days."
     LIMIT_NEAR = _NOTE, "The cluster has nearly reached a hard limit."
-    STATUS_INCOMPLETE = _DEGRADED, "A replica has not answered all requests for the status."
+    STATUS_INCOMPLETE = _DEGRADED, "A replica has not answered, or a new leader awaits a service."
     KEY_REFUSED = _NOTE, "A replica does not accept the caller's key."
 
     def __init__(self, severity: Severity, meaning: str) -> None:

@@ -18,6 +18,9 @@ from .status import ClusterStatus, Contacts
 STALLED_S = 30
 """A task is reported after this long without progress."""
 
+FIRST_REPORT_S = 5
+"""A running service finds a new leader within this time."""
+
 _LATE_INTERVALS = 3.5
 """A backup that a timer starts is reported after this many intervals. It may omit weekends."""
 
@@ -34,11 +37,17 @@ def expected_service_problems(status: ClusterStatus) -> Iterator[Problem]:
         or each.report.kind is not ServiceKind.ARCHIVER
         or each.report.name not in down
     ]
-    return service_problems(services, status.contacts)
+    has_folders = status.archive is not None and not status.archive.status.config.store
+    return service_problems(services, status.contacts, has_folders=has_folders)
 
 
-def service_problems(services: Sequence[ServiceStatus], contacts: Contacts) -> Iterator[Problem]:
-    """Yield the services that are not running, make no progress, or cannot be reached."""
+def service_problems(
+    services: Sequence[ServiceStatus], contacts: Contacts, *, has_folders: bool = False
+) -> Iterator[Problem]:
+    """Yield the services that are not running, make no progress, or cannot be reached.
+
+    `has_folders` is whether the archive is in the archivers' folders.
+    """
     running = [each.report for each in services if each.state is ServiceState.RUNNING]
     for service in services:
         report = service.report
@@ -51,15 +60,24 @@ def service_problems(services: Sequence[ServiceStatus], contacts: Contacts) -> I
             same_kind = [each for each in running if each.kind is report.kind]
             yield from reachability_problems(report, same_kind, contacts)
             yield from _address_problems(report, peers, contacts)
+        elif service.state is ServiceState.UNKNOWN:
+            text = f"{_title(report)} has not yet reported to the new leader"
+            yield Problem(ProblemCode.STATUS_INCOMPLETE, subject_of(report), text)
         elif _is_down(service):
             text = f"{_title(report)} {state_text(service)}"
-            yield Problem(ProblemCode.SERVICE_DOWN, subject_of(report), text, _remedy(report))
+            remedy = _remedy(service, has_folders)
+            yield Problem(ProblemCode.SERVICE_DOWN, subject_of(report), text, remedy)
 
 
 def _is_down(service: ServiceStatus) -> bool:
-    if service.state is ServiceState.SCHEDULED:
-        return service.silent_s > _LATE_INTERVALS * service.report.interval_s
-    return service.state is not ServiceState.UNKNOWN
+    is_late = service.silent_s > _LATE_INTERVALS * service.report.interval_s
+    return is_late or service.state is not ServiceState.SCHEDULED
+
+
+def awaited_kinds(services: Sequence[ServiceStatus] | None) -> set[ServiceKind]:
+    """Return the kinds of the services that may run, but have not reported to a new leader."""
+    unknown = (each for each in services or () if each.state is ServiceState.UNKNOWN)
+    return {each.report.kind for each in unknown if each.silent_s < FIRST_REPORT_S}
 
 
 def subject_of(report: ServiceReport) -> str:
@@ -91,11 +109,18 @@ def _title(report: ServiceReport) -> str:
     return f"{report.kind.noun} {escape_name(report.name)}"
 
 
-def _remedy(report: ServiceReport) -> str:
-    name = shlex.quote(escape_name(report.name))
-    if report.kind is ServiceKind.MIRROR:
-        return f"start it again, or end it permanently with corfu mirror promote {name}"
-    command = f"corfu service remove {report.kind.label} {name}"
+def _remedy(service: ServiceStatus, has_folders: bool) -> str:
+    kind, name = service.report.kind, shlex.quote(escape_name(service.report.name))
+    command = f"corfu service remove {kind.label} {name}"
+    if service.state is not ServiceState.NOT_STARTED:
+        if kind is ServiceKind.MIRROR:
+            # One that has only waited for its streams has nothing to promote.
+            return (
+                f"start it again. To end it permanently, run {command} if corfu mirror show does "
+                f"not list it, or else corfu mirror promote {name}"
+            )
+        if kind is ServiceKind.ARCHIVER and has_folders:
+            command = f"corfu archive retire {name}"
     return f"start it, or if it is gone permanently, run {command}"
 
 

@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
 
+from msgspec import structs
+
 from corfu.cluster.kafka_gateways import listeners_in_label, name_in_label, stored_versions
 from corfu.cluster.placement import UnitLocation, location_of
 from corfu.messages import (
@@ -276,8 +278,15 @@ class ClusterStatus:
 
     @property
     def kinesis(self) -> tuple[KinesisGatewayStatus, ...]:
-        """The counters of the running Kinesis gateways."""
-        return tuple(each.kinesis for each in self.running if each.kinesis is not None)
+        """The counters of the running Kinesis gateways. A shared URL gets each one's address."""
+        found = [(each.name, each.kinesis) for each in self.running if each.kinesis is not None]
+        urls = [each.url for _, each in found]
+        return tuple(
+            structs.replace(each, url=f"{each.url} at {name.rpartition('@')[2]}")
+            if urls.count(each.url) > 1
+            else each
+            for name, each in found
+        )
 
     @property
     def pulsar(self) -> tuple[PulsarGatewayStatus, ...]:

@@ -114,7 +114,8 @@ class ServiceReport(Struct, frozen=True):
     """What a service reports about itself.
 
     Attributes:
-        name: The first advertised address, a mirror's name, or a backup's URL.
+        name: The first advertised address, a mirror's name, or a backup's URL. A Kinesis gateway
+            that listens at another address is named ADVERTISED@LISTEN.
         addresses: The TCP addresses at which it accepts clients now.
         task: Its oldest unfinished task.
         is_expected: Whether the cluster should expect it from now on. This is false until its start

@@ -22,6 +22,7 @@ from corfu.gateway.core.reports import address_in, key_counters
 from corfu.gateway.core.tasks import LOG, SERVE_TASK, run_until_first
 from corfu.gateway.core.usage import KeyUsage
 from corfu.messages import KinesisCounters, KinesisGatewayStatus, ServiceKind, ServiceReport
+from corfu.types import Address
 
 from .authentication import Authenticator
 from .calls import ACCOUNT, KinesisCall, KinesisCaller, KinesisReply
@@ -81,8 +82,11 @@ class KinesisApp:
         self._logs_failure_at = 0.0
         self._usage: dict[str, KeyUsage] = {}
 
-    def report(self, url: str, version: str) -> ServiceReport:
-        """Return the gateway's report to the leader, with its totals since the start."""
+    def report(self, url: str, version: str, listen: Address | None = None) -> ServiceReport:
+        """Return the gateway's report to the leader, with its totals since the start.
+
+        Gateways behind a load balancer have the same `url`, so the name includes `listen`.
+        """
         service, authenticator = self.service, self._authenticator
         counters = KinesisCounters(**service.counts, lost_entries=service.cache.lost_entries)
         keys = () if authenticator is None else key_counters(self._usage, authenticator.access)
@@ -90,7 +94,7 @@ class KinesisApp:
         address = address_in(url)
         return ServiceReport(
             ServiceKind.KINESIS,
-            str(address),
+            str(address) if listen in (None, address) else f"{address}@{listen}",
             version,
             (address,),
             kinesis=status,

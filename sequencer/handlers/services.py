@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.cluster.addresses import is_loopback, is_unspecified
+from corfu.cluster.addresses import is_loopback, is_unspecified, parse_address
 from corfu.cluster.features import ClusterFeature
-from corfu.errors import LimitError
+from corfu.errors import LimitError, UsageError
 from corfu.formats import schema
 from corfu.keys import KeyName, Role, role_of
 from corfu.messages import (
@@ -267,12 +268,17 @@ class ServiceHandler:
         report, writer = self._authorized(report, message.request)
         self.record(report, now, writer, is_stopping=message.is_stopping, error=message.error)
         is_unnamed = report.name != message.report.name
-        if is_unnamed and message.is_stopping and not message.error and self.live(report.kind, now):
+        if is_unnamed and message.is_stopping and not message.error and self._has_peer(report, now):
             # Nothing identifies a pod behind a load balancer, whose successor may run already.
             await self.remove(ServiceId(report.kind, report.name))
         if report.reachability is None:
             return ServiceUpdated(message.request)
         return ServiceUpdated(message.request, self._advise(report, sender, now))
+
+    def _has_peer(self, report: ServiceReport, now: float) -> bool:
+        """Return True if a running gateway advertises the same address, or both advertise none."""
+        names = (each.name for each in self.live(report.kind, now))
+        return any(each.rpartition("@")[0] == report.name.rpartition("@")[0] for each in names)
 
     def _authorized(
         self, report: ServiceReport, request: RequestId
@@ -403,8 +409,11 @@ def _is_running(heard: _Heard, now: float) -> bool:
 
 def _as_reached(report: ServiceReport, sender: Address) -> ServiceReport:
     """Omit the addresses that mean nothing here. The sender's host names a wildcard address."""
-    if report.addresses and is_unspecified(first := report.addresses[0]):
-        report = replace(report, name=str(Address(sender.host, first.port)))
+    advertised, separator, own = report.name.rpartition("@")
+    with suppress(UsageError):
+        if report.kind.is_gateway and is_unspecified(listen := parse_address(own)):
+            name = f"{advertised}{separator}{Address(sender.host, listen.port)}"
+            report = replace(report, name=name)
     addresses = tuple(each for each in report.addresses if _is_meaningful(each, sender))
     return replace(report, addresses=addresses)
 

@@ -32,6 +32,9 @@ from corfu.sequencer.first_services import write_first_services
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.services import ServiceId
 from corfu.tools.backup import schedule
+from corfu.tools.backup.catalog import read_catalog, verify
+from corfu.tools.cli.cluster.service import check_removable
+from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.lab.sim.gateway.kafka_hosts import GatewayHost
 from corfu.tools.lab.sim.machine.object_store import SimObjectStore
 from corfu.tools.mirror.copier import Mirror
@@ -66,6 +69,12 @@ async def problems(world, blocked=()):
 
     found = await services(world)
     return list(map(str, service_problems(found, await contact_services(found, connect))))
+
+
+async def status_of(world, before=None):
+    client = AdminClient((await world.log()).endpoint)
+    cluster = ",".join(map(str, world.sequencers))
+    return await collect_status(client, cluster, 1, world.loop.time, before)
 
 
 async def elect_another_leader(world):
@@ -179,7 +188,9 @@ async def test_final_error_outlasts_the_leader_but_a_failed_first_start_leaves_n
 
 @cluster_test()
 async def test_stop_removes_a_gateway_without_an_address_unless_it_is_the_last(world):
-    report = ServiceReport(ServiceKind.KINESIS, "any", addresses=(Address("0.0.0.0", 4567),))
+    report = ServiceReport(
+        ServiceKind.KINESIS, "0.0.0.0:4567", addresses=(Address("0.0.0.0", 4567),)
+    )
     old, new = await world.log(), await world.log()
     for log in (old, new, old, new, old, new):
         await send(log, report)
@@ -189,6 +200,54 @@ async def test_stop_removes_a_gateway_without_an_address_unless_it_is_the_last(w
     assert (len(await names(world)), await problems(world)) == (1, [])
     await send(new, report, is_stopping=True)
     assert len(await problems(world)) == 1
+
+
+@cluster_test(replicas=1)
+async def test_gateways_behind_one_address_are_separate_services(world):
+    def report(advertised):
+        status = KinesisGatewayStatus(f"http://{advertised}", "", 0, KinesisCounters())
+        return ServiceReport(ServiceKind.KINESIS, f"{advertised}@0.0.0.0:1", kinesis=status)
+
+    killed, running, single = [await world.log() for _ in range(3)]
+    for _ in range(3):
+        for log, advertised in ((killed, "shared:1"), (running, "shared:1"), (single, "own:1")):
+            await send(log, report(advertised))
+            await asyncio.sleep(0.5)
+    assert len({each.url for each in (await status_of(world)).kinesis}) == 3
+    await send(single, report("own:1"), is_stopping=True)
+    for _ in range(6):
+        await send(running, report("shared:1"))
+        await asyncio.sleep(2)
+    stopped, silent = await problems(world)
+    assert f"own:1@{single.endpoint.address.host}:1 was stopped" in stopped
+    assert f"shared:1@{killed.endpoint.address.host}:1 has sent" in silent
+
+
+@placed_test(archivers=2, replicas=3)
+async def test_new_leader_takes_no_service_for_running_or_down_before_it_knows(scenario):
+    log, _ = await placed_archive(scenario, 1)
+    await asyncio.sleep(10)
+    await send(log, ServiceReport(ServiceKind.KINESIS, "dead"))
+    await asyncio.sleep(11)
+    status = await status_of(scenario)
+    (leader,) = (host for host in scenario.replicas if host.process.core.leads)
+    archivers = [host.address for host in scenario.archivers]
+    scenario.network.block(archivers, scenario.sequencers)
+    leader.kill()
+    leader.start()
+    subjects = set()
+    async with asyncio.timeout(10):
+        while len(subjects) < 3:
+            status = await status_of(scenario, status)
+            subjects = {e.subject for e in status.problems if e.code.label == "status_incomplete"}
+            await asyncio.sleep(0.1)
+    assert {"gateway dead", *(f"archiver {each}" for each in archivers)} == subjects
+    assert "archiver_down" not in {each.code.label for each in status.problems}
+    scenario.network.heal()
+    assert [each.subject for each in (await status_of(scenario)).problems] == ["gateway dead"]
+    await remove_service(log, ServiceKind.KINESIS, "dead")
+    await elect_another_leader(scenario)
+    assert not list(expected_service_problems(await status_of(scenario)))
 
 
 @cluster_test(replicas=1)
@@ -214,6 +273,10 @@ async def test_archiver_is_expected_until_it_is_retired(scenario):
     await asyncio.sleep(1)
     (problem,) = await problems(scenario)
     assert problem.startswith(f"archiver {first.address} has exited with an error: its folder is")
+    (problem,) = expected_service_problems(await status_of(scenario))
+    assert problem.remedy.endswith(f"corfu archive retire {first.address}")
+    with pytest.raises(CommandError, match="corfu archive retire"):
+        await check_removable(log, ServiceKind.ARCHIVER, str(first.address))
     # It may have the only copy of a file.
     first.kill()
     first.start()
@@ -281,8 +344,11 @@ def test_services_of_the_bootstrap_are_expected_before_they_start():
         await send(log, ServiceReport(ServiceKind.MIRROR, "west"))
         await asyncio.sleep(1)
         assert await names(scenario) == ["gateway1:9092", "east", "west", "s3://b"]
-        (problem,) = await problems(scenario)
+        problem, awaited = await problems(scenario)
+        assert awaited == "backup s3://b has not yet reported to the new leader"
         assert problem.startswith("mirror east has never started")
+        assert problem.endswith("corfu service remove mirror east")
+        await check_removable(log, ServiceKind.MIRROR, "east")
 
     scenario = Scenario(1, replicas=3)
     first = [ServiceId(ServiceKind.KAFKA, each) for each in ("absent:9092", "gateway1:9092")]
@@ -375,10 +441,7 @@ def test_backup_that_a_timer_starts_is_reported_once_it_has_stopped(monkeypatch)
         await writer._log.close()
 
     async def late(source):
-        client = AdminClient((await source.log()).endpoint)
-        cluster = ",".join(map(str, source.sequencers))
-        status = await collect_status(client, cluster, 5, source.loop.time)
-        return list(map(str, expected_service_problems(status)))
+        return list(map(str, expected_service_problems(await status_of(source))))
 
     async def check(source):
         for pause_s in (0, 3, 3, 30):
@@ -420,6 +483,24 @@ def test_backup_is_expected_only_if_it_follows_and_reports_its_obstacle():
     Source(archivers=0).play(check)
 
 
+def test_backup_that_follows_copies_a_deleted_file_again():
+    async def check(source):
+        log = await source.log()
+        await log.append(b"x")
+        writer = await source.writer(rechecks=True)
+        following = asyncio.create_task(writer.follow("folder", ignore))
+        await asyncio.sleep(45)
+        name = min(each for each in source.store.objects if each.endswith(".entries"))
+        del source.store.objects[name]
+        await asyncio.sleep(90)
+        following.cancel()
+        (warning,) = source.warnings
+        assert "lacks 1 file" in warning
+        assert await verify(source.store, await read_catalog(source.store), ignore) == []
+
+    Source(archivers=0).play(check)
+
+
 @two_clusters
 async def test_mirror_reports_its_source_and_is_expected_until_its_promotion(east, west):
     await (await east.log()).stream("a").append(b"copied")
@@ -435,7 +516,10 @@ async def test_mirror_reports_its_source_and_is_expected_until_its_promotion(eas
         assert await problems(west) == []
     await asyncio.sleep(100)
     (problem,) = await problems(west)
+    assert "was stopped" in problem
     assert problem.endswith("corfu mirror promote east")
+    with pytest.raises(CommandError, match="corfu mirror promote east"):
+        await check_removable(await west.log(), ServiceKind.MIRROR, "east")
     await Promotion(log := await west.log(), "east").run()
     assert await names(west) == []
     (status,) = await MirrorMonitor(log).poll()

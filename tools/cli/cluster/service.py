@@ -6,6 +6,7 @@ import click
 
 from corfu.admin.services import add_service, read_services, remove_service
 from corfu.client.log_client import LogClient
+from corfu.cluster.addresses import parse_address
 from corfu.health.services import service_json, state_text
 from corfu.keys import Role
 from corfu.messages import ServiceKind
@@ -13,6 +14,8 @@ from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import require_role
 from corfu.tools.cli.common.tables import name_cell, plain_table, table_console
+from corfu.tools.mirror.state import checked_mirror_name
+from corfu.tools.mirror.status import mirror_states
 
 _KINDS = {each.label: each for each in ServiceKind}
 
@@ -58,6 +61,11 @@ def add(kind: str, name: str, opts: CommonOptions) -> None:
     Except for a mirror, the next new service of that kind takes its place if NAME does not start.
     """
     require_role(Role.ADMIN, "adding a service")
+    # Only the process of a Kinesis gateway or a backup knows its name, so any may stand for it.
+    if kind == "mirror":
+        checked_mirror_name(name)
+    elif kind in ("kafka", "pulsar", "archiver"):
+        parse_address(name)
     opts.run(lambda log: add_service(log, _KINDS[kind], name))
     opts.report({"kind": kind, "name": name}, f"{_KINDS[kind].noun} {name} is expected")
 
@@ -76,7 +84,8 @@ Examples:
 def remove(kind: str, name: str, opts: CommonOptions) -> None:
     """Stop expecting a service that no longer runs.
 
-    No data is deleted, and the service is expected again if it starts.
+    No data is deleted, and the service is expected again if it starts. A mirror that has been
+    created needs corfu mirror promote instead, and an archiver with files corfu archive retire.
     """
     require_role(Role.ADMIN, "removing a service")
 
@@ -86,7 +95,24 @@ def remove(kind: str, name: str, opts: CommonOptions) -> None:
             raise CommandError(
                 f"there is no service {kind} {name}: see corfu service list", Status.NO
             )
+        await check_removable(log, _KINDS[kind], name)
         await remove_service(log, _KINDS[kind], name)
 
     opts.run(work)
     opts.report({"kind": kind, "name": name}, f"{_KINDS[kind].noun} {name} is no longer expected")
+
+
+async def check_removable(log: LogClient, kind: ServiceKind, name: str) -> None:
+    """Raise CommandError if the status would report a service even after its removal."""
+    if kind is ServiceKind.MIRROR:
+        state = (await mirror_states(log)).get(name)
+        if state is not None and state.promoted_at is None:
+            text = f"mirror {name} has copies here: end it with corfu mirror promote {name}"
+            raise CommandError(text, Status.NO)
+    elif kind is ServiceKind.ARCHIVER:
+        placement = (
+            await log.archive.report_members(log.internals.deadline(None))
+        ).members.placement
+        if placement is not None and any(str(each.address) == name for each in placement.active):
+            text = f"archiver {name} owns files of the archive: run corfu archive retire {name}"
+            raise CommandError(text, Status.NO)

@@ -79,6 +79,9 @@ def remove_services(rolling: RollingRestart, stopped: Sequence[Server]) -> None:
 
 def _remove(rolling: RollingRestart, services: Sequence[Server]) -> None:
     for row in rolling.query(list[ListedService], "service", "list"):
+        if row.kind == "mirror" and row.state != "not_started":
+            # It continues on another machine, or is reported until its promotion.
+            continue
         own = [each for each in services if _KINDS[each.role].label == row.kind]
         has_ended = row.state not in ("running", "scheduled")
         is_named = (re.fullmatch(e, row.name) if e else has_ended for e in map(_name_pattern, own))
