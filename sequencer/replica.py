@@ -276,6 +276,7 @@ class ReplicaCore:
         self._grants = False
         """Whether tokens may be granted, cached for the handler and state in `_checked_for`."""
         self._implementation = native or fallback
+        self._concurrently = self._implementation.ConcurrentSection()
         self._reports: WriteReports = self._implementation.WriteReports()
         self.slow_clients = SlowClients(self._open_tokens)
         self._median_latency = MedianWriteLatency()
@@ -597,9 +598,16 @@ class ReplicaCore:
         """The first offset not yet granted; None unless this replica grants tokens."""
         return None if self._token_handler is None else self._token_handler.next
 
+    @property
+    def recent_tail(self) -> Offset | None:
+        """Like `tail`, but the data path continues, so the value may be outdated at once."""
+        with self._concurrently:
+            return self.tail
+
     def write_p99_s(self, now: float) -> float:
         """Return the highest p99 write latency that clients have recently reported."""
-        return self._reports.p99_us(now) / 1e6
+        with self._concurrently:
+            return self._reports.p99_us(now) / 1e6
 
     @property
     def outage(self) -> Outage:
@@ -724,10 +732,12 @@ class ReplicaCore:
             active.epoch, now, own=self.leads and active.leader.ballot == self.ballot
         )
         self.ages_at(now)
-        self._times.forget_below(self.state.closed_until)
+        with self._concurrently:
+            self._times.forget_below(self.state.closed_until)
+            if handler is not None:
+                handler.grants.forget_below(self.state.closed_until)
         self._closed_history.record(max(self.state.closed_until, active.first_offset), now)
         if handler is not None:
-            handler.grants.forget_below(self.state.closed_until)
             handler.expect_plain_writers(with_plain_writers(self.directory))
             handler.refuse_streams(self.directory)
             handler.refuse_tables(dropped_tables(self.directory))
@@ -837,7 +847,7 @@ class ReplicaCore:
 
     def ages_at(self, now: float) -> OffsetAges:
         """Advance `ages` to the current time, and return it."""
-        self.ages.advance(self.directory, self.tail or self.state.closed_until, now)
+        self.ages.advance(self.directory, self.recent_tail or self.state.closed_until, now)
         return self.ages
 
     def _probe(self, now: float) -> None:
@@ -1001,8 +1011,9 @@ class ReplicaCore:
         handler = self._token_handler
         if handler is None or not self.state.active.open_segment.chains:
             return
-        until = handler.reserve(now)
-        if until is None:
+        with self._concurrently:
+            is_due = handler.window_wanted(now) is not None
+        if not is_due or (until := handler.reserve(now)) is None:
             return
         epoch, ballot = handler.epoch, self._paxos.ballot
 

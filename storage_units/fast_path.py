@@ -1,7 +1,7 @@
 """Control of the unit's fast path (`corfu/fastpath/src/unit/handler.rs`).
 
-The fast path and the Python handlers share their state and never run at the same time. So the
-fast path only needs to know which offsets it may handle, and reports only the changes that the
+The fast path and the Python handlers share their state, and `catch_up` pauses the fast path. So it
+only needs to know which offsets it may handle, and reports only the changes that the
 handlers track separately.
 """
 
@@ -131,6 +131,12 @@ class UnitFastPath:
         for commit, serial, run in junk:
             store.other_commit = commit
             store.files.put_run(serial, JunkRun(*run))
+
+    def raise_marks(self, closed_until: Offset, window_end: Offset) -> None:
+        """Pass on the marks of a probe between two writes, and fetch the window end."""
+        unit_state = self._context.unit_state
+        window_end = Offset(self._unit.raise_marks(closed_until, window_end))
+        unit_state.window_end = max(unit_state.window_end, window_end)
 
     def _open_for_reads(self, serial: int) -> None:
         """Let the fast path serve the following Reads of a journal file."""

@@ -99,6 +99,10 @@ class SuccessorMonitor:
             return self._ping_all(now)
         return self._ping([each for each in self._successors.values() if now >= each.retry_at], now)
 
+    def ping_if_due(self, now: float) -> list[Effect]:
+        """Run this monitor's timer alone, if it is due."""
+        return self._tick(now) if now >= self._deadline() else []
+
     def ping_if_nearly_due(self, now: float) -> list[Effect]:
         """Start the next round early if it is almost due, since the process is awake anyway."""
         if not self._successors:

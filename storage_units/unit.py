@@ -168,6 +168,7 @@ class StorageUnit:
         scheduler.run_job = loads.with_index
         index = self.stream_index = PostingIndex(store, settings, log, native)
         parts = native or memory
+        self._concurrently = parts.ConcurrentSection()
         reducer = parts.EntryReducer(settings.cache_bytes_max // 2)
         context = UnitContext(
             store.unit_state, store, index, scheduler, loads, settings, log, reducer
@@ -355,12 +356,17 @@ class StorageUnit:
 
     def handle(self, message: Message, sender: Address, now: float) -> list[Effect]:
         """Handle one message and return its effects."""
-        self._begin_event()
         # With twenty message types, comparing against each would take longer than handling it.
         handler = self._handlers.get(type(message))
         if handler is None:
             # A late reply, or a misdirected message.
-            return self._finish_event([], now)
+            return []
+        if isinstance(message, Ping | Pong):
+            # These need none of the fast path's state, and so do not pause it.
+            return handler(message, sender, now)
+        if isinstance(message, Probe) and self._is_routine(message, sender):
+            return self._handle_routine_probe(message, sender, now)
+        self._begin_event()
         try:
             effects = handler(message, sender, now)
         except PagedOutError as error:
@@ -369,6 +375,31 @@ class StorageUnit:
             if self._loads.waiting_for_index < _INDEX_WAITERS_MAX:
                 effects = self._loads.read_index(error, partial(handler, message, sender))
         return self._finish_event(effects, now)
+
+    def _is_routine(self, probe: Probe, sender: Address) -> bool:
+        """Return True if a probe is valid, and can only raise `closed_until` and the window end."""
+        store = self._store
+        return not (
+            probe.trim_mark > store.unit_state.trim_mark
+            or store.damage.offsets
+            or store.damage.unknown
+            or store.gaps.can_continue
+            or self._decider.blockers
+            or self._control.check_recipient(probe, sender)
+            or self._control.generation_problem(probe)
+        )
+
+    def _handle_routine_probe(self, probe: Probe, sender: Address, now: float) -> list[Effect]:
+        """Answer a probe without pausing the fast path: rule `probes-run-concurrently`."""
+        with self._concurrently:
+            if self._fast_path is not None and self._store.has_trim_room():
+                self._fast_path.raise_marks(probe.closed_until, probe.window_end)
+            effects = self._dispatch_control(probe, sender, now)
+        if self._store.closed_due:
+            # The fast path must leave the next entry to Python.
+            self._begin_event()
+            return self._finish_event(effects, now)
+        return effects
 
     def fetched(self, ticket: int, data: bytes | None, now: float) -> list[Effect]:
         """Handle the result of a `Fetch`; `data` is None if the read failed."""
@@ -382,8 +413,12 @@ class StorageUnit:
 
     def tick(self, now: float) -> list[Effect]:
         """Run the timers that are due."""
+        # Pings alone do not pause the fast path.
+        effects = self._successor_monitor.ping_if_due(now)
+        if (deadline := self.timers.deadline) is None or deadline > now:
+            return effects
         self._begin_event()
-        return self._finish_event(self.timers.run_due(now), now)
+        return self._finish_event(effects + self.timers.run_due(now), now)
 
     def durable(self, now: float) -> list[Effect]:
         """Send the notices that waited for a commit. Must be called after each commit."""

@@ -203,7 +203,9 @@ class Journal:
     @property
     def commits_needed(self) -> int:
         """The value of `commits_done` at which all appends and releases so far are durable."""
-        return self.tail.commits_begun + 1 if self.dirty else self.tail.commits_needed
+        # In this order, the result holds even if a data-path thread begins a commit meanwhile.
+        begun = self.tail.commits_begun
+        return begun + 1 if self.dirty else self.tail.commits_needed
 
     @property
     def allows_fast_commit(self) -> bool:

@@ -9,6 +9,7 @@ import asyncio
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Protocol
 
 from corfu.core.effects import Send, SendEncoded
@@ -151,6 +152,8 @@ class Committer:
         self._mark_timer: asyncio.TimerHandle | None = None
         self._spare_timer: asyncio.TimerHandle | None = None
         self._spare_wait = False
+        self.concurrently: AbstractContextManager[None] = nullcontext()
+        """The context in which the journal's counters are read without pausing a data path."""
         self.finished = False
         """True once, after `finish`, all appends and the clean mark are durable."""
         self.sends_dropped = 0
@@ -176,8 +179,9 @@ class Committer:
         """Release `send` once all appends so far are durable, or immediately if they are."""
         # Ask the journal instead of counting Persist effects: a missing effect must not release a
         # send early, and code other than the core's handlers may append.
-        needed = self._journal.commits_needed
-        if needed <= self._journal.commits_done:
+        with self.concurrently:
+            needed, done = self._journal.commits_needed, self._journal.commits_done
+        if needed <= done:
             self._release(send)
         elif len(self._deferred) < DEFERRED_SENDS_MAX:
             self._deferred.append((needed, send))
@@ -209,10 +213,23 @@ class Committer:
             self._finish()
         elif self._mark_timer is None and (journal.mark_wanted or journal.committing):
             self._schedule_mark()
-        if not (self._finishing or self._spare_wait):
-            spare = journal.spare_wanted()
-            if spare is not None:
-                self._allocate_spare(spare)
+        self._allocate_spare_if_wanted()
+
+    def follow(self, await_commits: Callable[[int], None]) -> None:
+        """Release the sends that are durable. Replaces `work` while a data-path thread commits.
+
+        Args:
+            await_commits: Arranges another call once that many commits are done.
+        """
+        with self.concurrently:
+            while self._deferred:
+                needed = self._deferred[0][0]
+                # First, or a commit could end unnoticed between the check and this call.
+                await_commits(needed)
+                if self._journal.commits_done < needed:
+                    break
+                self._release_durable()
+        self._allocate_spare_if_wanted()
 
     def on_fast_path_commit(self) -> None:
         """Resume after a commit that the fast path's thread has executed."""
@@ -268,12 +285,15 @@ class Committer:
             self._release(send)
 
     def _schedule_mark(self) -> None:
-        done = self._journal.commits_done
+        with self.concurrently:
+            done = self._journal.commits_done
         self._mark_timer = self._loop.call_later(MARK_IDLE_S, lambda: self._mark_due(done))
 
     def _mark_due(self, done: int) -> None:
         self._mark_timer = None
-        if done == self._journal.commits_done and not self._journal.committing:
+        with self.concurrently:
+            is_idle = done == self._journal.commits_done and not self._journal.committing
+        if is_idle:
             self._guarded(self._mark)
         else:
             # The fast path has committed in the meantime.
@@ -293,7 +313,11 @@ class Committer:
             self._run(operations)
         self.finished = not self._busy
 
-    def _allocate_spare(self, operations: tuple[DiskOperation, ...]) -> None:
+    def _allocate_spare_if_wanted(self) -> None:
+        if self._finishing or self._spare_wait:
+            return
+        if (operations := self._journal.spare_wanted()) is None:
+            return
         self._spare_wait = True
 
         def done(error: OSError | None) -> None:

@@ -14,6 +14,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 from corfu.messages import Entries
+from corfu.runtime.data_path import DataPath
 from corfu.runtime.segmentation import supports_gso
 from corfu.runtime.sockets import (
     UdpCounters,
@@ -27,7 +28,7 @@ from corfu.runtime.sockets import (
 from corfu.types import Address
 
 if TYPE_CHECKING:
-    from corfu.fastpath._native import DiskThread, Endpoint, Fallback, FastPathHandler
+    from corfu.fastpath._native import DiskThread, Endpoint, Fallback, FastPathHandler, ReplyPoller
 
 
 class DirectDatagrams:
@@ -47,6 +48,10 @@ class DirectDatagrams:
         self._endpoint = _empty_endpoint(native)
         self._native = native
         self._disk_thread: DiskThread | None = None
+        self._read: Callable[[], None] = _no_op
+        self._data_path: DataPath | None = None
+        self.poller: ReplyPoller | None = None
+        """Polls for the replies to a client's request. It exists after `attach_endpoint`."""
 
     @property
     def address(self) -> Address:
@@ -94,7 +99,8 @@ class DirectDatagrams:
 
     def has_input(self) -> bool:
         """See `Datagrams`."""
-        return is_readable(self.sock)
+        data_path = self._data_path
+        return is_readable(self.sock) or (data_path is not None and data_path.has_events())
 
     def flush_callback(self) -> Callable[[], None]:
         """Return a callable that sends the endpoint's queued datagrams without running Python."""
@@ -117,10 +123,11 @@ class DirectDatagrams:
         """
         self._endpoint = endpoint
         endpoint.clock = self._loop.time
-        readable = self._native.ReadCallback(
+        self._read = self._native.ReadCallback(
             self._socket, endpoint, self._loop.time, fallback, on_processed, failed
         )
-        self._loop.add_reader(self.sock, readable)
+        self._loop.add_reader(self.sock, self._read)
+        self.poller = self._native.ReplyPoller(self.sock.fileno(), self._read, self._loop.call_soon)
 
     def detach_endpoint(self) -> Endpoint:
         """Replace the endpoint of a closed socket with one that has no buffers, and return that."""
@@ -148,6 +155,27 @@ class DirectDatagrams:
         )
         self._loop.add_reader(thread.fileno(), durable)
 
+    def start_data_path(
+        self,
+        on_pause: Callable[[], None],
+        on_processed: Callable[[], None],
+        failed: Callable[[Exception], None],
+    ) -> DataPath:
+        """Start a server's data-path thread. Call after `attach_endpoint` and `watch_commits`."""
+        thread = self._native.DataPathThread(
+            self._socket, self._endpoint, self._disk_thread, on_pause
+        )
+        self._data_path = DataPath(
+            thread,
+            self._native.ConcurrentSection(),
+            self.sock,
+            self._loop,
+            read=self._read,
+            on_processed=on_processed,
+            failed=failed,
+        )
+        return self._data_path
+
     def listen(self, receive: Callable[[bytes, Address], None]) -> None:
         """Start passing every received buffer to `receive`."""
 
@@ -162,7 +190,12 @@ class DirectDatagrams:
     def close(self) -> None:
         """Stop receiving and free the address. May be called twice."""
         if self.sock.fileno() >= 0:
+            if self.poller is not None:
+                self.poller.close()
+            if self._data_path is not None:
+                self._data_path.close()
             self._loop.remove_reader(self.sock)
+            self._read = _no_op
             self._socket.close()
             self.sock.close()
             if self._disk_thread is not None:

@@ -11,6 +11,7 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import nullcontext
 from functools import partial
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, assert_never
@@ -65,6 +66,7 @@ from corfu.runtime.cores import (
     FetchingCore,
     SchedulingCore,
 )
+from corfu.runtime.data_path import DataPath
 from corfu.runtime.direct_udp import DirectDatagrams
 from corfu.runtime.event_loop import wait_until_done
 from corfu.runtime.load import GRACE_S, LoopDelay, TimeoutGrace
@@ -76,7 +78,13 @@ from corfu.types import Address, RequestId
 from corfu.version import VERSION_COUNTER_PREFIX, installed_version
 
 if TYPE_CHECKING:
-    from corfu.fastpath._native import DiskThread, Endpoint, FastPathHandler, RangeStream
+    from corfu.fastpath._native import (
+        DiskThread,
+        Endpoint,
+        FastPathHandler,
+        RangeStream,
+        ReplyPoller,
+    )
     from corfu.link.handshake import Handshaker
     from corfu.runtime.socket_filter import SocketFilter
 
@@ -190,8 +198,9 @@ class Driver:
         if fast_path is not None:
             link.use_fast_path(fast_path)
             fast_path.clock, fast_path.on_deadline = loop.time, self._on_transfer_deadline
-        if fast_path is not None and isinstance(core, FastPathCore):
-            fast_path.handler = core.active_handler
+        self._fast_path_core = core if isinstance(core, FastPathCore) else None
+        if fast_path is not None and self._fast_path_core is not None:
+            fast_path.handler = self._fast_path_core.active_handler
             link.watch_validations(fast_path.proven)
             link.reply_routes.on_change = lambda client, to: fast_path.set_reply_route(client, to)
         if fast_path is not None and handshaker is not None:
@@ -225,6 +234,7 @@ class Driver:
             )
         self._datagrams = datagrams
         self._disk_thread = disk_thread
+        self._data_path: DataPath | None = None
         self._worker = worker
         self._loop = loop
         self._on_fatal = on_fatal
@@ -321,6 +331,11 @@ class Driver:
                 self._datagrams.watch_commits(
                     handler, self._disk_thread, self._on_fast_path_commit, self._fail
                 )
+            if self._committer is not None and self._fast_path_core is not None:
+                self._data_path = self._datagrams.start_data_path(
+                    self._on_pause, partial(self._guarded, self._finish_receive), self._fail
+                )
+                self._committer.concurrently = self._data_path.concurrently
         else:
             self._datagrams.listen(self._on_datagram_fast_path)
         self._schedule_flush()
@@ -358,6 +373,8 @@ class Driver:
         self._drained = self._loop.create_future()
         if self._fast_path is not None:
             self._fast_path.handler = None
+        if self._data_path is not None:
+            self._data_path.thread.pause()
         if self._committer is not None:
             self._committer.finish()
         self._schedule_flush()
@@ -410,6 +427,11 @@ class Driver:
         assert self._fast_path is not None
         self._fast_path.handler = handler
         self._after_receive = on_processed
+
+    @property
+    def poller(self) -> ReplyPoller | None:
+        """Polls for replies; None unless the socket is a real one, with the fast path."""
+        return self._datagrams.poller if isinstance(self._datagrams, DirectDatagrams) else None
 
     def release(self, handler: FastPathHandler) -> None:
         """Send the handler's deferred messages that are ready, without waiting for a flush."""
@@ -883,6 +905,9 @@ class Driver:
 
     def _run_after_fast_path(self) -> None:
         assert self._committing_core is not None
+        if self._data_path is not None and self._data_path.thread.is_running:
+            # It would have handed over if it had left any work.
+            return
         effects = self._committing_core.after_fast_path(self._loop.time())
         if effects:
             self.run(effects)
@@ -925,7 +950,9 @@ class Driver:
             self.link.send(sender, reply, now)
         elif type(message) is GetCounts:
             since_ms = round((now - self._started_at) * 1000)
-            self.link.send(sender, CountsAre(message.request, since_ms, self._counts()), now)
+            with nullcontext() if self._data_path is None else self._data_path.concurrently:
+                counts = self._counts()
+            self.link.send(sender, CountsAre(message.request, since_ms, counts), now)
         elif type(message) is LookUp:
             self._answer_look_up(message, sender, now)
         elif type(message) is GetSpace:
@@ -1029,9 +1056,26 @@ class Driver:
         # Cleared last: this flush has also covered any flush requested while it ran.
         self._flush_handle = None
 
+    def _on_pause(self) -> None:
+        """Make sure that a flush resumes the data path, also if one is running now."""
+        if not self._handling:
+            self._loop.call_soon(self._guarded, self._flush)
+
+    def _commit_beside_data_path(self, committer: Committer, data_path: DataPath) -> None:
+        """Do the committer's work, and then let the data path continue."""
+        assert self._fast_path_core is not None
+        thread, shares_journal = data_path.thread, self._committing_core is not None
+        if not (shares_journal and thread.is_running):
+            committer.work()
+        data_path.run(None if self._drained is not None else self._fast_path_core.active_handler())
+        if shares_journal and thread.is_running:
+            committer.follow(thread.await_commits)
+
     def _flush(self) -> None:
         committer = self._committer
-        if committer is not None:
+        if committer is not None and self._data_path is not None:
+            self._commit_beside_data_path(committer, self._data_path)
+        elif committer is not None:
             committer.work()
         if (
             self._drained is not None

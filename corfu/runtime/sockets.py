@@ -196,8 +196,8 @@ def drops(sock: AnySocket) -> int:
     return int(_MEMINFO.unpack(meminfo)[-1])
 
 
-def is_readable(sock: socket.socket) -> bool:
-    """Return True if the socket has unread datagrams."""
+def is_readable(sock: socket.socket | int) -> bool:
+    """Return True if a socket or a descriptor has unread data."""
     if not hasattr(select, "poll"):  # some builds of Python for macOS
         with selectors.DefaultSelector() as selector:
             selector.register(sock, selectors.EVENT_READ)

@@ -29,7 +29,6 @@ from corfu.gateway.kafka.router import RequestRouter
 from corfu.gateway.kafka.state.listeners import Listener
 from corfu.gateway.tls import TlsContext, certified_address
 from corfu.keys import Role
-from corfu.runtime.busy_polling import BusyPoller
 from corfu.runtime.tcp_probe import probe_tcp
 from corfu.types import Address
 
@@ -133,7 +132,6 @@ async def _run(
         has_key = any(each.mechanisms or each.has_certificate_logins for each in options.listeners)
         sasl = SaslSettings(os.urandom, has_key, options.external_logins)
         gateway = RequestRouter(broker, options.defaults, sasl)
-        gateway.direct_produce.on_sent = BusyPoller().on_request
         await run_until_first(gateway.run(), _listen(process, gateway, bound))
 
 

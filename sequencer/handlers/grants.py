@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import struct
 from collections import OrderedDict, deque
+from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
@@ -26,6 +27,9 @@ from .tail_history import TailHistory
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import FastPathHandler
+
+ConcurrentSection = nullcontext
+"""The fallback has no second thread that a use of this state could pause."""
 
 
 # Approximate grant times: samples of the tail, from which the age of a hole is estimated.

@@ -208,6 +208,16 @@ class TokenHandler:
         """When the oldest waiting request times out."""
         return next(iter(self._waiting.values()))[2] if self._waiting else None
 
+    def window_wanted(self, now: float) -> int | None:
+        """Return the size of the window that `reserve` would add, or None if none is due."""
+        grants = self.grants
+        if grants.reserving:
+            return None
+        # Offsets that are skipped before the next grant do not count as room.
+        size = grants.window(now) + self.outage.chain_count
+        left = grants.window_end - grants.next
+        return None if left - self._wanted > size // 2 else size
+
     def reserve(self, now: float) -> Offset | None:
         """Return the next window end to propose; None if enough is left or one is in flight.
 
@@ -215,12 +225,7 @@ class TokenHandler:
         for it.
         """
         grants = self.grants
-        if grants.reserving:
-            return None
-        # Offsets that are skipped before the next grant do not count as room.
-        size = grants.window(now) + self.outage.chain_count
-        left = grants.window_end - grants.next
-        if left - self._wanted > size // 2:
+        if (size := self.window_wanted(now)) is None:
             return None
         grants.reserving = True
         if self._ran_out:

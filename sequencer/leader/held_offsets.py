@@ -34,7 +34,7 @@ async def sample_held_offsets(context: TermContext, layout: Layout, chain: int) 
             await context.driver.sleep_coalesced(pause_s)
             start = max(start, context.state.closed_until_of(*chains[chain]))
             start = Offset(start + (chain - start) % len(chains))
-            if (tail := context.core.tail) is None or tail <= start:
+            if (tail := context.core.recent_tail) is None or tail <= start:
                 slow_clients.record_empty(chain, (), context.now())
                 pause_s = _BUSY_S if context.now() - asked_at < _IDLE_AFTER_S else _IDLE_S
                 continue

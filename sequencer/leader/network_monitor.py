@@ -89,12 +89,12 @@ class NetworkMonitor:
         while True:
             self._update_servers()
             await context.driver.sleep_coalesced(_PAUSE_S if self._has_suspects else _IDLE_POLL_S)
-            tail = core.tail if tail is None else tail
-            is_periodic = tail != core.tail and context.now() - sampled_at >= _INTERVAL_S
+            tail = core.recent_tail if tail is None else tail
+            is_periodic = tail != core.recent_tail and context.now() - sampled_at >= _INTERVAL_S
             is_triggered = lost_probes != core.tracker.lost_probes and self._may_measure_loss
             if self._has_suspects or is_periodic or is_triggered:
                 lost_probes = core.tracker.lost_probes
-                tail = core.tail
+                tail = core.recent_tail
                 await self._take_samples()
                 sampled_at = context.now()
 

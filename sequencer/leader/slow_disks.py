@@ -26,13 +26,13 @@ class SlowDiskMonitor:
 
     async def run(self) -> None:
         """Take samples until cancelled. An idle cluster has no commits, and is left alone."""
-        context, tail = self._context, self._context.core.tail
+        context, tail = self._context, self._context.core.recent_tail
         context.core.slow_disks = self._detector
         try:
             while True:
                 await context.driver.sleep_coalesced(context.settings.slow_disk_s / SAMPLES)
-                if tail != context.core.tail:
-                    tail = context.core.tail
+                if tail != context.core.recent_tail:
+                    tail = context.core.recent_tail
                     await self._sample()
                 if context.settings.replace_slow_units:
                     await self._replace_one()

@@ -102,7 +102,7 @@ class OffsetCloser:
     def _target(self) -> Offset:
         """Return the offset to close up to: the highest of T, the aged tail and any request."""
         context = self._context
-        tail = context.core.tail
+        tail = context.core.recent_tail
         if tail is None:
             return self._layout.first_offset
         now = context.now()

@@ -6,6 +6,8 @@ implementation. The Rust code also imports the tables' element types from this m
 
 from __future__ import annotations
 
+from contextlib import nullcontext as ConcurrentSection  # noqa: N812 - the name in Rust
+
 from corfu.formats.reducer import EntryReducer
 from corfu.formats.stream_totals import merge_totals
 
@@ -19,6 +21,7 @@ from .tentative import ConfirmTo, TentativeEntries, TentativeEntry
 from .terms import has_term
 
 __all__ = [
+    "ConcurrentSection",
     "ConfirmTo",
     "Confirmation",
     "Confirmations",

@@ -6,6 +6,7 @@
 //! - `link`: sockets, encryption, frames and message encodings.
 //! - `client`, `sequencer`, `unit`: the `FastPathHandler` of each kind of process, and its state.
 //! - `heartbeats`: the thread that repeats a group member's heartbeats.
+//! - `data_path`, `polling`: the thread that runs a server's handler, and how it waits.
 //! - `entry`, `labels`, `batches`: the formats of entries and of Kafka record batches.
 //! - `compression`, `partial`: their codecs, and entries that are reduced to some records.
 //! - `columns`, `json`: records as Arrow buffers and as JSON text.
@@ -17,6 +18,7 @@ pub mod batches;
 pub mod client;
 pub mod columns;
 pub mod compression;
+pub mod data_path;
 pub mod entry;
 pub mod entry_ids;
 pub mod heartbeats;
@@ -25,6 +27,7 @@ pub mod labels;
 pub mod link;
 pub mod partial;
 pub mod planted;
+pub mod polling;
 pub mod prefetch;
 pub mod sequencer;
 pub mod shared;

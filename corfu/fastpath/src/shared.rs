@@ -1,36 +1,83 @@
-//! State that both the Python handlers and a fast-path handler use, one at a time.
+//! State that both the Python handlers and a fast-path handler use.
 
+use std::cell::Cell;
+use std::fmt;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use crate::link::frame::Request;
 use crate::link::handler::{FastPathHandler, Message};
 use crate::link::outbox::Outbox;
 
+/// Pauses a data-path thread, if it runs, until the event loop's current callback has ended.
+pub type Pause = Arc<dyn Fn() + Send + Sync>;
+
+thread_local! {
+    static CONCURRENT_SECTIONS: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Lets the calling thread use shared values without pausing their data-path thread. Each access
+/// is atomic, but the value may change between two of them.
+pub fn begin_concurrent_section() {
+    CONCURRENT_SECTIONS.set(CONCURRENT_SECTIONS.get() + 1);
+}
+
+/// Reverts one `begin_concurrent_section`.
+pub fn end_concurrent_section() {
+    CONCURRENT_SECTIONS.set(CONCURRENT_SECTIONS.get().checked_sub(1).expect("a section has begun"));
+}
+
 /// A value shared between its Python wrapper object and the fast-path handlers that use it.
 ///
-/// All of them run on one thread, so the lock is never contended. It is needed because Python may
-/// drop an object on any thread.
+/// Until `share_with_thread` they all run on one thread, and the lock is needed only because Python
+/// may drop an object on any thread.
 #[derive(Debug, Default)]
-pub struct Shared<T>(Arc<Mutex<T>>);
+pub struct Shared<T>(Arc<Inner<T>>);
+
+#[derive(Default)]
+struct Inner<T> {
+    value: Mutex<T>,
+    pause: OnceLock<Option<Pause>>,
+}
+
+impl<T: fmt::Debug> fmt::Debug for Inner<T> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.value.fmt(formatter)
+    }
+}
 
 impl<T> Shared<T> {
     /// Wraps a value.
     pub fn new(value: T) -> Self {
-        Self(Arc::new(Mutex::new(value)))
+        Self(Arc::new(Inner { value: Mutex::new(value), pause: OnceLock::new() }))
+    }
+
+    /// Lets a data-path thread use the value too. With `pause`, that thread owns it, and any access
+    /// outside a concurrent section first pauses the thread.
+    pub fn share_with_thread(&self, pause: Option<&Pause>) {
+        self.0.pause.get_or_init(|| pause.cloned());
     }
 
     /// Calls `step` with exclusive access to the value. `step` must not access this `Shared` again.
     ///
     /// # Panics
-    /// On reentry, or if an earlier call panicked and may have left the value inconsistent.
+    /// If an earlier call panicked and may have left the value inconsistent, or on reentry.
     pub fn with<R>(&self, step: impl FnOnce(&mut T) -> R) -> R {
-        step(&mut self.0.try_lock().expect("the value is neither in use nor poisoned by a panic"))
+        let value = match self.0.pause.get() {
+            None => self.0.value.try_lock().ok(),
+            Some(pause) => {
+                if let Some(pause) = pause.as_ref().filter(|_| CONCURRENT_SECTIONS.get() == 0) {
+                    pause();
+                }
+                self.0.value.lock().ok()
+            }
+        };
+        step(&mut value.expect("the value is neither in use nor poisoned by a panic"))
     }
 
     /// Replaces the value and returns the old one, even after a panic.
     pub fn replace(&self, fresh: impl FnOnce(&T) -> T) -> T {
-        let mut value = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut value = self.0.value.lock().unwrap_or_else(PoisonError::into_inner);
         let fresh = fresh(&value);
         std::mem::replace(&mut value, fresh)
     }
@@ -45,6 +92,19 @@ impl<T> Clone for Shared<T> {
 impl<T: FastPathHandler> FastPathHandler for Shared<T> {
     fn handle(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
         self.with(|value| value.handle(message, now, out))
+    }
+
+    fn has_kind(&self, kind: u8) -> bool {
+        self.with(|value| value.has_kind(kind))
+    }
+
+    fn share_with_thread(&self, pause: &Pause) {
+        Shared::share_with_thread(self, Some(pause));
+        self.with(|value| value.share_with_thread(pause));
+    }
+
+    fn commits_done(&self) -> u64 {
+        self.with(|value| value.commits_done())
     }
 
     fn commit(&mut self, now: f64, out: &mut Outbox) -> io::Result<()> {

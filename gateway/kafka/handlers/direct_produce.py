@@ -11,7 +11,6 @@ does not consist of one valid, uncompressed, new batch outside a transaction.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import Protocol
 
 from msgspec import Struct
@@ -63,8 +62,6 @@ class DirectProduceHandler:
         self._request: _DirectRequest | None = None
         self._handover: asyncio.Future[_DirectRequest] | None = None
         """Passes a request to `run`. None unless `run` waits for one."""
-        self.on_sent: Callable[[DirectConnection, asyncio.Future[Position]], None] | None = None
-        """Gets each request's connection and append."""
 
     async def run(self) -> None:
         """Finish the requests that must wait for replay or be retried, until cancelled."""
@@ -102,8 +99,6 @@ class DirectProduceHandler:
         start = self._cache.start(led)
         self._request = _DirectRequest(connection, header, partition, led.key, start, sent)
         sent.appended.add_done_callback(self._on_appended)
-        if self.on_sent is not None:
-            self.on_sent(connection, sent.appended)
         return True
 
     def _on_appended(self, appended: asyncio.Future[Position]) -> None:

@@ -12,8 +12,8 @@ use crate::link::outbox::Outbox;
 use crate::link::token_messages::{Condition, GetToken};
 use crate::sequencer::relay::{RELAY_BYTES_MAX, RELAYED, RelayAppend, Relayed};
 
-/// Maximum size of an entry that is relayed to save a round trip (`SMALL_ENTRY_BYTES_MAX`).
-const ENTRY_BYTES_MAX: usize = 8 << 10;
+/// Maximum size of an entry that is relayed to save a round trip, or for whose reply a client polls.
+pub const SMALL_ENTRY_BYTES_MAX: usize = 8 << 10;
 
 /// Relaying stops after this many consecutive relays to which no unit replied, as in
 /// `corfu/client/appends/relay.py`.
@@ -97,7 +97,7 @@ impl RelayRoute {
     /// no other entry is in flight.
     pub fn admits<C>(&mut self, entry: &Entry<C>, alone: bool, now: f64) -> bool {
         if !self.is_stalling {
-            return alone && entry.size() <= ENTRY_BYTES_MAX;
+            return alone && entry.size() <= SMALL_ENTRY_BYTES_MAX;
         }
         let size = entry.size() + entry.condition.as_ref().map_or(0, |it| 8 * it.count());
         size <= RELAY_BYTES_MAX && self.budget.admits(size, now)

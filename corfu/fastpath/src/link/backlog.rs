@@ -79,7 +79,7 @@ struct State {
 }
 
 /// A backlog and the thread that sends it.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct BacklogSender(Arc<Mutex<State>>);
 
 fn locked(state: &Mutex<State>) -> MutexGuard<'_, State> {

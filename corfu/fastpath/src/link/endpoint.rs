@@ -35,6 +35,26 @@ pub const BUFFER_BYTES: usize = 65_536;
 /// A handler may keep the receive buffer of a body of at least this size, instead of a copy.
 const KEPT_BYTES_MIN: usize = BUFFER_BYTES / 8 * 7;
 
+/// The socket is no longer checked after this many messages or buffers of fragments, so that timers
+/// are not starved. A reply of 1 MiB has about 18.
+pub const PARTS_MAX: usize = 20;
+
+/// A streak of requests ends after this long without one.
+pub const STREAK_GAP_S_MAX: f64 = 0.2;
+
+/// The requests that the handler has accepted in a row. Control messages do not interrupt them.
+#[derive(Default)]
+struct Streak {
+    length: u32,
+    last_at: f64,
+}
+
+impl Streak {
+    fn length_at(&self, now: f64) -> u32 {
+        if now - self.last_at < STREAK_GAP_S_MAX { self.length } else { 0 }
+    }
+}
+
 /// A received buffer, and the frames in it that have not been processed.
 struct Received {
     data: Bytes,
@@ -106,6 +126,9 @@ pub struct Endpoint {
     /// The request and time of the latest fragment of a reply, by sender and by whether it belongs
     /// to a transfer. The caller clears it.
     pub reply_progress: BTreeMap<(SocketAddr, bool), (Request, f64)>,
+    /// What a data-path thread has left to Python. It precedes all that `next` returns.
+    pub declined: VecDeque<Unhandled>,
+    streak: Streak,
     inbox: VecDeque<(BytesMut, SocketAddr)>,
     current: Option<Received>,
     /// The ranges of decrypted frames that remain in the `current` buffer.
@@ -128,6 +151,8 @@ impl Endpoint {
             cipher: None,
             expects_fragments: false,
             reply_progress: BTreeMap::new(),
+            declined: VecDeque::new(),
+            streak: Streak::default(),
             inbox: VecDeque::new(),
             current: None,
             decrypted: VecDeque::new(),
@@ -164,9 +189,33 @@ impl Endpoint {
 
     /// Discards all queued datagrams.
     pub fn clear(&mut self) {
+        self.declined.clear();
         self.inbox.clear();
         self.current = None;
         self.decrypted.clear();
+    }
+
+    /// Returns true if received datagrams remain for `next`.
+    pub fn has_input(&self) -> bool {
+        let has_frames = self.current.as_ref().is_some_and(|it| !it.remaining.is_empty());
+        has_frames || !self.decrypted.is_empty() || !self.inbox.is_empty()
+    }
+
+    /// Returns the number of requests that the handler has just accepted in a row.
+    pub fn streak(&self, now: f64) -> u32 {
+        self.streak.length_at(now)
+    }
+
+    /// Records that a request needed Python after all.
+    pub fn end_streak(&mut self) {
+        self.streak.length = 0;
+    }
+
+    /// Returns true if Python has messages to handle, or a timer to set.
+    pub fn has_events(&self) -> bool {
+        !self.declined.is_empty()
+            || self.has_cipher_events()
+            || self.outbox.transfers.has_new_deadline()
     }
 
     /// Returns true if the cipher has events for the handshaker.
@@ -228,13 +277,8 @@ impl Endpoint {
                 if let Some(body) = body.map(Bytes::from) {
                     let (head, owner) = (&frame.head, Some(&body));
                     let message = Message { head, body: &body, sender, owner };
-                    if !dispatch(
-                        &mut handler,
-                        self.cipher.as_ref(),
-                        &message,
-                        now,
-                        &mut self.outbox,
-                    ) {
+                    let (cipher, out) = (self.cipher.as_ref(), &mut self.outbox);
+                    if !dispatch(&mut handler, cipher, &mut self.streak, &message, now, out) {
                         let head = Some(frame.head);
                         let has_verified_entries = self.reassembler.has_verified_entries;
                         return Some(Unhandled { data: body, head, sender, has_verified_entries });
@@ -257,7 +301,8 @@ impl Endpoint {
             }
             let owner = (frame.payload.len() >= KEPT_BYTES_MIN).then_some(data);
             let message = Message { head: &frame.head, body: frame.payload, sender, owner };
-            if !dispatch(&mut handler, self.cipher.as_ref(), &message, now, &mut self.outbox) {
+            let (cipher, out) = (self.cipher.as_ref(), &mut self.outbox);
+            if !dispatch(&mut handler, cipher, &mut self.streak, &message, now, out) {
                 return Some(Unhandled::new(data.slice_ref(frame.bytes), Some(frame.head), sender));
             }
             self.counters.frames += 1;
@@ -271,6 +316,15 @@ impl Endpoint {
         self.outbox.resume_replies();
         self.outbox.transfers.send(now, &mut self.outbox.queue);
         self.outbox.take()
+    }
+
+    /// Like `take`, but encrypts the datagrams if this process has a key.
+    pub fn take_encrypted(&mut self, now: f64) -> Vec<Datagrams> {
+        let datagrams = if self.has_more_to_send() { self.take(now) } else { self.outbox.take() };
+        match self.cipher.as_ref().filter(|_| !datagrams.is_empty()) {
+            Some(cipher) => cipher.with(|cipher| cipher.encrypt(datagrams, now)),
+            None => datagrams,
+        }
     }
 
     /// Returns true if `take` has acks, parts of replies or fragments of transfers to add to the outbox.
@@ -343,14 +397,22 @@ fn handle_control(
 fn dispatch(
     handler: &mut Option<&mut dyn FastPathHandler>,
     cipher: Option<&Shared<DatagramCipher>>,
+    streak: &mut Streak,
     message: &Message<'_>,
     now: f64,
     out: &mut Outbox,
 ) -> bool {
+    let Some(handler) = handler else { return false };
     // A `Fill` under a reader key has restricted effects, which Python enforces.
     let cipher = cipher.filter(|_| message.head.kind == FILL);
-    !cipher.is_some_and(|cipher| cipher.with(|cipher| cipher.is_from_reader(message.head)))
-        && handler.as_mut().is_some_and(|handler| handler.handle(message, now, out))
+    let is_restricted = cipher.is_some_and(|it| it.with(|it| it.is_from_reader(message.head)));
+    let is_accepted = !is_restricted && handler.handle(message, now, out);
+    if is_accepted {
+        *streak = Streak { length: streak.length_at(now).saturating_add(1), last_at: now };
+    } else if handler.has_kind(message.head.kind) {
+        streak.length = 0;
+    }
+    is_accepted
 }
 
 fn single_frame(head: &Head, body: &[u8]) -> Vec<u8> {

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use crate::link::frame::{Head, Request};
 use crate::link::gather::Piece;
 use crate::link::outbox::Outbox;
+use crate::shared::Pause;
 
 /// A complete message for this cluster, with its digest verified and its fragments reassembled.
 #[derive(Clone, Copy, Debug)]
@@ -39,6 +40,21 @@ pub trait FastPathHandler {
     /// Handles a message and queues any replies in `out`. Returns false, without changing any
     /// state, if Python must handle the message.
     fn handle(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool;
+
+    /// Returns true if it handles some messages of this kind. Other kinds are control messages.
+    fn has_kind(&self, _kind: u8) -> bool {
+        true
+    }
+
+    /// Makes a data-path thread the owner of all state that it shares with Python.
+    fn share_with_thread(&self, _pause: &Pause) {
+        unreachable!("only the handlers of servers run on a data-path thread");
+    }
+
+    /// Returns the number of durable commits.
+    fn commits_done(&self) -> u64 {
+        0
+    }
 
     /// Starts a commit of the stored data if possible, and sends the messages that are ready.
     fn commit(&mut self, _now: f64, _out: &mut Outbox) -> io::Result<()> {

@@ -15,6 +15,7 @@ use bytes::BytesMut;
 use crate::link::backlog::BacklogSender;
 use crate::link::datagrams::{Datagrams, GSO_BYTES_MAX, GSO_DATAGRAMS_MAX};
 use crate::link::endpoint::{BUFFER_BYTES, Endpoint};
+use crate::shared::Shared;
 
 const DATAGRAM_BYTES_MAX: usize = 65_507;
 
@@ -61,7 +62,7 @@ pub struct Socket {
     /// True if several datagrams may be sent in one system call.
     pub segments: bool,
     /// The peers for which `corfu/link/path_segmentation.py` has suspended segmentation.
-    pub suspended: HashSet<SocketAddr>,
+    pub suspended: Shared<HashSet<SocketAddr>>,
     backlog: BacklogSender,
     descriptor: RawFd,
     /// The number of single-datagram receives before the next batched one.
@@ -76,12 +77,24 @@ impl Socket {
         Self {
             counters: Counters::default(),
             segments,
-            suspended: HashSet::new(),
+            suspended: Shared::default(),
             backlog: BacklogSender::default(),
             descriptor,
             single_receives: 0,
             is_bulk: false,
         }
+    }
+
+    /// Returns a wrapper for a second thread, with the same backlog but counters of its own.
+    pub fn for_another_thread(&self) -> Self {
+        self.suspended.share_with_thread(None);
+        let (suspended, backlog) = (self.suspended.clone(), self.backlog.clone());
+        Self { suspended, backlog, ..Self::new(self.descriptor, self.segments) }
+    }
+
+    /// Returns the descriptor.
+    pub fn descriptor(&self) -> RawFd {
+        self.descriptor
     }
 
     /// Receives pending datagrams into an endpoint, up to the limits of one call.
@@ -198,7 +211,7 @@ impl Socket {
         while let Some(first) = rest.first() {
             let together = self.segments
                 && first.size() > SMALL_BYTES_MAX
-                && !self.suspended.contains(&first.to);
+                && !self.suspended.with(|suspended| suspended.contains(&first.to));
             let (now, later) = rest.split_at(if together { run(rest) } else { 1 });
             rest = later;
             if first.size() > DATAGRAM_BYTES_MAX {

@@ -49,6 +49,9 @@ pub struct GetToken {
 pub type TokenRequest<H> = (GetToken, Option<Condition<H>>, TokenStreams);
 
 impl GetToken {
+    /// The message kinds that `read` accepts.
+    pub const KINDS: [u8; 4] = [GET_TOKEN, GET_TOKEN_IF, GET_STREAM_TOKEN, GET_STREAM_TOKEN_IF];
+
     /// Decodes any form of the request. Returns None if it has another kind or is malformed.
     pub fn read<'a>(head: &Head, body: &'a [u8]) -> Option<TokenRequest<&'a [u8]>> {
         let (is_conditional, is_named) = match head.kind {

@@ -234,6 +234,11 @@ impl Transfers {
         self.deadline.filter(|_| std::mem::take(&mut self.is_deadline_new))
     }
 
+    /// Returns true if `take_deadline` has a deadline to return.
+    pub fn has_new_deadline(&self) -> bool {
+        self.is_deadline_new && self.deadline.is_some()
+    }
+
     /// Runs the timers that are due. Returns Python's requests whose transfer has ended, each with
     /// its duration, or with None if it has expired.
     pub fn tick(&mut self, now: f64, out: &mut DatagramQueue) -> Vec<(Request, Option<f64>)> {

@@ -29,7 +29,7 @@ use super::submitted::{CallContext, Waiting};
 use super::tuples::position;
 use crate::client::append::{self, Appended, Handover, Settings, View};
 use crate::client::packing::{Call, Entry, EntrySize, Packed, Records};
-use crate::client::relay::RelayRoute;
+use crate::client::relay::{RelayRoute, SMALL_ENTRY_BYTES_MAX};
 use crate::client::stats::ThroughputCounter;
 use crate::entry::ENTRY_BYTES_MAX;
 use crate::labels::Label;
@@ -585,6 +585,12 @@ impl Client {
             let (entries, bytes) = appender.in_flight();
             (appender.queue.packed(), entries, bytes)
         })
+    }
+
+    /// Returns true if only one small entry is unfinished, whose latency is then all that matters.
+    fn has_one_small_entry(&self) -> PyResult<bool> {
+        let (queued, entries, bytes) = self.load()?;
+        Ok(queued == 0 && entries == 1 && bytes <= SMALL_ENTRY_BYTES_MAX)
     }
 
     /// Resolves the futures of appended calls. Returns the highest offset, the leader's two write

@@ -25,6 +25,12 @@ impl Clock {
     }
 }
 
+/// Returns the time as uvloop does: that of the monotonic clock, in whole milliseconds.
+pub fn loop_time() -> f64 {
+    let time = Clock(libc::CLOCK_MONOTONIC).__call__().expect("the monotonic clock exists");
+    (time * 1000.0).floor() / 1000.0
+}
+
 /// Returns the time of a `Clock`, or of any other callable that returns seconds.
 pub fn time_of(clock: &Bound<'_, PyAny>) -> PyResult<f64> {
     match clock.cast_exact::<Clock>() {

@@ -8,7 +8,7 @@ use pyo3::types::PyList;
 use pyo3::{PyTraverseError, PyVisit};
 
 use super::endpoint::{Endpoint, FastPathHandler, Socket};
-use crate::unit::disk_thread::{self, Batches};
+use crate::unit::disk_thread::{self, Batches, Complete};
 
 /// A thread that writes and syncs batches; see `corfu/fastpath/src/unit/disk_thread.rs`.
 #[pyclass(frozen)]
@@ -18,6 +18,11 @@ impl DiskThread {
     /// Returns a handle for submitting batches.
     pub fn batches(&self) -> Batches {
         self.0.batches.clone()
+    }
+
+    /// Lets the thread complete its commits itself.
+    pub fn complete_with(&self, complete: Complete) {
+        assert!(self.0.complete.set(complete).is_ok(), "a disk thread has one data path");
     }
 }
 
@@ -106,7 +111,7 @@ impl CommitCallback {
 }
 
 /// Converts an error to an `OSError` like Python's own, with the errno and the bare description.
-fn os_error(error: io::Error) -> PyErr {
+pub fn os_error(error: io::Error) -> PyErr {
     let Some(number) = error.raw_os_error() else { return error.into() };
     let text = error.to_string();
     let description = text.split(" (os error").next().expect("the first part").to_owned();

@@ -1,7 +1,7 @@
 //! Bindings of the endpoint and its socket, for `corfu.runtime.driver` and `direct_udp`.
 
 use std::cell::Cell;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use pyo3::exceptions::PyRuntimeError;
@@ -15,9 +15,11 @@ use super::panics::caught;
 use super::range_stream::RangeStream;
 use super::selection::EncodedReply;
 use super::{address, entries};
+use crate::data_path::ownership::Owner;
+use crate::data_path::server::{DataPath, SharedHandler, locked};
 use crate::link::data_messages::ENTRIES;
 use crate::link::datagrams::Datagrams;
-use crate::link::endpoint::{self, Unhandled};
+use crate::link::endpoint::{self, PARTS_MAX, Unhandled};
 use crate::link::frame::{Head, Request};
 use crate::link::handler;
 use crate::link::outbox::LARGE_PART_BYTES;
@@ -25,6 +27,7 @@ use crate::link::peer::{LinkSettings, Peer};
 use crate::link::reassembly::Reassembler;
 use crate::link::socket;
 use crate::link::transfers::TransferSettings;
+use crate::shared::Pause;
 
 /// A `corfu.codec.Encoded`.
 type Wire = (u8, Request, u64, u64, Vec<PyBackedBytes>, usize);
@@ -34,18 +37,19 @@ fn split_wire((kind, request, epoch, offset, parts, _): Wire) -> (Head, Vec<Byte
     (head, parts.into_iter().map(Bytes::from_owner).collect())
 }
 
-/// The socket is no longer checked after this many messages or buffers of fragments, so that timers
-/// are not starved. A reply of 1 MiB has about 18.
-const PARTS_MAX: usize = 20;
-
 /// An opaque fast-path handler, which Python passes to an `Endpoint`.
 #[pyclass(frozen)]
-pub struct FastPathHandler(Mutex<Box<dyn handler::FastPathHandler + Send>>);
+pub struct FastPathHandler(SharedHandler);
 
 impl FastPathHandler {
     /// Wraps a handler for Python.
     pub fn new(handler: impl handler::FastPathHandler + Send + 'static) -> Self {
-        Self(Mutex::new(Box::new(handler)))
+        Self(Arc::new(Mutex::new(Box::new(handler))))
+    }
+
+    /// Returns the handler for use on another thread.
+    pub fn shared(&self) -> SharedHandler {
+        Arc::clone(&self.0)
     }
 
     fn locked(&self) -> MutexGuard<'_, Box<dyn handler::FastPathHandler + Send>> {
@@ -72,7 +76,10 @@ pub fn sent<'py>(py: Python<'py>, datagrams: &[Datagrams]) -> PyResult<Vec<Outgo
 /// The fast path of one socket; see `corfu/fastpath/src/link/endpoint.rs`.
 #[pyclass]
 pub struct Endpoint {
-    endpoint: endpoint::Endpoint,
+    /// A call that may run Python code with this lock held borrows the object mutably, so that a
+    /// reentry raises an error.
+    link: Arc<Mutex<endpoint::Endpoint>>,
+    data_path: Option<(Arc<DataPath>, Pause)>,
     selector: Option<Py<PyAny>>,
     /// The attached stream, which gets the replies to its Reads.
     #[pyo3(get)]
@@ -99,8 +106,10 @@ impl Endpoint {
         reassembly_s_max: f64,
     ) -> Self {
         let reassembler = Reassembler::new(reassembly_bytes_max, reassembly_s_max);
+        let link = endpoint::Endpoint::new(cluster, datagram_bytes_max, reassembler);
         Self {
-            endpoint: endpoint::Endpoint::new(cluster, datagram_bytes_max, reassembler),
+            link: Arc::new(Mutex::new(link)),
+            data_path: None,
             selector: None,
             stream: None,
             on_events: None,
@@ -111,19 +120,19 @@ impl Endpoint {
 
     #[setter]
     fn set_cluster(&mut self, cluster: [u8; 8]) {
-        self.endpoint.cluster = Some(cluster);
-        self.endpoint.outbox.cluster = cluster;
+        let mut link = self.locked();
+        (link.cluster, link.outbox.cluster) = (Some(cluster), cluster);
     }
 
     #[setter]
     fn set_cipher(&mut self, cipher: &DatagramCipher) {
-        self.endpoint.cipher = Some(cipher.0.clone());
+        self.locked().cipher = Some(cipher.0.clone());
     }
 
     /// Queues a received datagram for `process` or `next`.
     fn receive(slf: &Bound<'_, Self>, datagram: &[u8], sender: &Bound<'_, PyAny>) -> PyResult<()> {
         if let Some(sender) = address::from_python(sender)? {
-            slf.borrow_mut().endpoint.receive(datagram, sender);
+            slf.borrow().locked().receive(datagram, sender);
         }
         Ok(())
     }
@@ -131,7 +140,7 @@ impl Endpoint {
     /// Records that an address has proved that it receives our datagrams, valid until `until`.
     fn proven(&mut self, address: &Bound<'_, PyAny>, until: f64, now: f64) -> PyResult<()> {
         if let Some(address) = address::from_python(address)? {
-            self.endpoint.outbox.proven.put(address, until, now);
+            self.locked().outbox.proven.put(address, until, now);
         }
         Ok(())
     }
@@ -143,13 +152,13 @@ impl Endpoint {
         address: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<()> {
         let address = address.map(address::from_python).transpose()?.flatten();
-        self.endpoint.outbox.reply_routes.set(client, address);
+        self.locked().outbox.reply_routes.set(client, address);
         Ok(())
     }
 
     /// Sets the size above which a datagram is large.
     fn set_base_size(&mut self, size: usize) {
-        self.endpoint.outbox.sizes.base = size;
+        self.locked().outbox.sizes.base = size;
     }
 
     /// Sets the size of datagrams to a peer, or with None restores the configured size.
@@ -161,7 +170,7 @@ impl Endpoint {
     ) -> PyResult<()> {
         let Some(address) = address::from_python(address)? else { return Ok(()) };
         let now = self.now(py)?;
-        caught(|| self.endpoint.outbox.set_path_size(address, size, now))
+        caught(|| self.locked().outbox.set_path_size(address, size, now))
     }
 
     /// See `ReceiveBuffers.on_change` in `corfu/link/receive_buffers.py`.
@@ -172,7 +181,7 @@ impl Endpoint {
     ) -> PyResult<()> {
         let to = address.map(address::from_python).transpose()?;
         if to != Some(None) {
-            self.endpoint.outbox.transfers.receive_buffers.set(to.flatten(), size);
+            self.locked().outbox.transfers.receive_buffers.set(to.flatten(), size);
         }
         Ok(())
     }
@@ -180,13 +189,13 @@ impl Endpoint {
     /// True if `take_large_sent` would return anything.
     #[getter]
     fn has_large_sent(&self) -> bool {
-        !self.endpoint.outbox.sizes.large_sent.is_empty()
+        !self.locked().outbox.sizes.large_sent.is_empty()
     }
 
     /// Returns and forgets the size and prefix of the largest large datagram to each peer.
     fn take_large_sent<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
         let py = slf.py();
-        let sent = std::mem::take(&mut slf.borrow_mut().endpoint.outbox.sizes.large_sent);
+        let sent = std::mem::take(&mut slf.borrow().locked().outbox.sizes.large_sent);
         let found = PyDict::new(py);
         for (to, (size, prefix)) in sent {
             found.set_item(address::to_python(py, to)?, (size, PyBytes::new(py, &prefix)))?;
@@ -203,6 +212,8 @@ impl Endpoint {
 
     /// Processes all queued datagrams. `fallback` gets what the handler declines, as frames or a
     /// decoded message, and returns whether to continue.
+    ///
+    /// While a data-path thread runs, only `fallback` is called, with what that thread has declined.
     ///
     /// Returns true if Python has more to do than send the replies, and None if `fallback` stopped
     /// the processing. With a `socket`, a large outbox is sent before the commit starts, so that
@@ -233,14 +244,25 @@ impl Endpoint {
             if touched {
                 handler = Self::handler(slf)?;
             }
-            let Some(unhandled) = Self::next_unhandled(slf, handler.as_ref(), now.get())? else {
-                if std::mem::take(&mut slf.borrow_mut().endpoint.expects_fragments) {
+            let is_owner = slf.borrow().is_owner();
+            let mut unhandled = slf.borrow().locked().declined.pop_front();
+            if unhandled.is_some() {
+                // It may have arrived during this call.
+                now.set(slf.borrow().now(py)?);
+            } else if is_owner {
+                unhandled = Self::next_unhandled(slf, handler.as_ref(), now.get())?;
+            } else {
+                // The callback of the thread's events always ends with Python's follow-up work.
+                return Ok(deliver_reply(reply)?.then_some(false));
+            }
+            let Some(unhandled) = unhandled else {
+                if std::mem::take(&mut slf.borrow().locked().expects_fragments) {
                     parts += 1;
                     expects_more = parts < PARTS_MAX;
                 }
                 if let Some(socket) = socket.filter(|_| std::mem::take(&mut expects_more)) {
-                    let (mut socket, mut own) = (socket.borrow_mut(), slf.borrow_mut());
-                    if !socket.closed && socket.socket.receive_next(&mut own.endpoint) {
+                    let (mut socket, own) = (socket.borrow_mut(), slf.borrow());
+                    if !socket.closed && socket.socket.receive_next(&mut own.locked()) {
                         // No message is handled at a time before its arrival.
                         now.set(own.now(py)?);
                         continue;
@@ -252,14 +274,14 @@ impl Endpoint {
                     }
                     return Ok(None);
                 }
-                let is_large = slf.borrow().endpoint.outbox.is_large();
+                let is_large = slf.borrow().locked().outbox.is_large();
                 if let Some(socket) = socket.filter(|_| is_large) {
                     Socket::send(socket, slf, &PyList::empty(slf.py()))?;
                 }
                 let needs_python = handler
                     .map_or(Ok(false), |handler| Self::begin_commit(slf, &handler, now.get()));
                 return Ok(Some(
-                    needs_python? || touched || slf.borrow().endpoint.has_cipher_events(),
+                    needs_python? || touched || slf.borrow().locked().has_cipher_events(),
                 ));
             };
             let mut decoded = Self::decoded(slf, &unhandled)?;
@@ -311,14 +333,14 @@ impl Endpoint {
     fn send_request(&mut self, to: &Bound<'_, PyAny>, wire: Wire) -> PyResult<bool> {
         let Some(to) = address::from_python(to)? else { return Ok(false) };
         let (head, parts) = split_wire(wire);
-        self.endpoint.outbox.send_pieces(to, &head, &parts.iter().collect::<Vec<_>>());
+        self.locked().outbox.send_pieces(to, &head, &parts.iter().collect::<Vec<_>>());
         Ok(true)
     }
 
     /// Queues a reply. `wire` is the result of `corfu.codec.encode`. Returns false, without
     /// queueing, if the address is not proven.
     fn send_reply(&mut self, to: &Bound<'_, PyAny>, wire: Wire, now: f64) -> PyResult<bool> {
-        let outbox = &mut self.endpoint.outbox;
+        let outbox = &mut self.locked().outbox;
         let Some(to) = address::from_python(to)?.filter(|to| outbox.proven.has(*to, now)) else {
             return Ok(false);
         };
@@ -330,7 +352,7 @@ impl Endpoint {
     /// Attaches a stream and queues its Reads that are due. None detaches it.
     fn run_stream(&mut self, stream: Option<Bound<'_, RangeStream>>) -> PyResult<()> {
         self.stream = stream.clone().map(Bound::unbind);
-        stream.map_or(Ok(()), |stream| stream.borrow_mut().send_reads(&mut self.endpoint.outbox))
+        stream.map_or(Ok(()), |stream| stream.borrow_mut().send_reads(&mut self.locked().outbox))
     }
 
     /// Enables transfers, with a `corfu.config.LinkSettings` and the first attempt number.
@@ -340,7 +362,7 @@ impl Endpoint {
         reply_kinds: Vec<u8>,
         attempt: u8,
     ) -> PyResult<()> {
-        let transfers = &mut self.endpoint.outbox.transfers;
+        let transfers = &mut self.locked().outbox.transfers;
         transfers.attempt = attempt;
         transfers.settings = TransferSettings {
             link: LinkSettings {
@@ -368,7 +390,7 @@ impl Endpoint {
         now: f64,
     ) -> PyResult<bool> {
         let Some(to) = address::from_python(to)? else { return Ok(false) };
-        let ((head, parts), outbox) = (split_wire(wire), &mut self.endpoint.outbox);
+        let ((head, parts), outbox) = (split_wire(wire), &mut self.locked().outbox);
         caught(|| {
             let message = outbox.fragment(to, &head, parts.iter().map(Into::into));
             match budget_s {
@@ -381,29 +403,29 @@ impl Endpoint {
 
     /// Stops the transfer of a request.
     fn cancel_transfer(&mut self, request: Request) -> PyResult<()> {
-        caught(|| self.endpoint.outbox.transfers.cancel(request))
+        caught(|| self.locked().outbox.transfers.cancel(request))
     }
 
     /// Runs the timers of the transfers. Returns the requests whose transfer has ended, each with
     /// its duration, or with None if it has expired.
     fn tick_transfers(&mut self, now: f64) -> PyResult<Vec<(Request, Option<f64>)>> {
-        let outbox = &mut self.endpoint.outbox;
+        let outbox = &mut self.locked().outbox;
         caught(|| outbox.transfers.tick(now, &mut outbox.queue))
     }
 
     /// Returns the congestion window of the transfers to a peer, or None if it has had none.
     fn transfer_window(&self, to: &Bound<'_, PyAny>) -> PyResult<Option<usize>> {
-        Ok(self.transfer_peer(to)?.map(Peer::window))
+        self.of_transfer_peer(to, |peer| Some(peer.window()))
     }
 
     /// Returns the smoothed round-trip time of the transfers to a peer, or None without a sample.
     fn transfer_round_trip(&self, to: &Bound<'_, PyAny>) -> PyResult<Option<f64>> {
-        Ok(self.transfer_peer(to)?.and_then(Peer::round_trip_s))
+        self.of_transfer_peer(to, Peer::round_trip_s)
     }
 
     /// Returns and forgets the latest fragment of a burst and of a transfer in each peer's replies.
     fn take_reply_progress<'py>(slf: &Bound<'py, Self>) -> PyResult<Vec<ReplyFragment<'py>>> {
-        let progress = std::mem::take(&mut slf.borrow_mut().endpoint.reply_progress);
+        let progress = std::mem::take(&mut slf.borrow().locked().reply_progress);
         progress
             .into_iter()
             .map(|((sender, is_transfer), (request, at))| {
@@ -419,7 +441,7 @@ impl Endpoint {
         reply: &EncodedReply,
         now: f64,
     ) -> PyResult<bool> {
-        let outbox = &mut self.endpoint.outbox;
+        let outbox = &mut self.locked().outbox;
         let Some(to) = address::from_python(to)?.filter(|to| outbox.proven.has(*to, now)) else {
             return Ok(false);
         };
@@ -444,15 +466,16 @@ impl Endpoint {
         handler: &Bound<'_, FastPathHandler>,
         now: f64,
     ) -> PyResult<()> {
+        Self::pause(slf);
         caught(|| {
-            handler.get().locked().release(now, &mut slf.borrow_mut().endpoint.outbox);
+            handler.get().locked().release(now, &mut slf.borrow_mut().locked().outbox);
         })
     }
 
     /// Removes and returns the outgoing datagrams, not yet encrypted.
     fn outgoing<'py>(slf: &Bound<'py, Self>) -> PyResult<Vec<OutgoingDatagram<'py>>> {
         let mut datagrams = Self::take(slf)?;
-        while slf.borrow().endpoint.has_more_to_send() {
+        while slf.borrow().locked().has_more_to_send() {
             datagrams.append(&mut Self::take(slf)?);
         }
         Self::report_deadline(slf)?;
@@ -469,20 +492,21 @@ impl Endpoint {
 
     /// Discards all received datagrams.
     fn clear(&mut self) {
-        self.endpoint.clear();
+        self.locked().clear();
     }
 
     /// Returns the counters: datagrams and bytes received; frames and messages consumed without
     /// Python; reassembly drops; datagrams, bytes and frames sent; frames retransmitted; probes;
     /// abandoned transfers.
     fn counts(&self) -> [u64; 11] {
-        let (counted, sent) = (&self.endpoint.counters, &self.endpoint.outbox);
+        let link = self.locked();
+        let (counted, sent) = (&link.counters, &link.outbox);
         [
             counted.datagrams,
             counted.bytes,
             counted.frames,
             counted.messages,
-            self.endpoint.reassembler.inconsistent + self.endpoint.reassembler.evicted,
+            link.reassembler.inconsistent + link.reassembler.evicted,
             sent.datagrams,
             sent.bytes,
             sent.queue.frames,
@@ -494,8 +518,46 @@ impl Endpoint {
 }
 
 impl Endpoint {
-    fn transfer_peer(&self, to: &Bound<'_, PyAny>) -> PyResult<Option<&Peer>> {
-        Ok(address::from_python(to)?.and_then(|to| self.endpoint.outbox.transfers.peer(to)))
+    /// Returns the endpoint for use on another thread.
+    pub fn link(&self) -> Arc<Mutex<endpoint::Endpoint>> {
+        Arc::clone(&self.link)
+    }
+
+    /// Makes this endpoint leave the socket and the handler to a data-path thread while that runs.
+    pub fn share_with_thread(&mut self, data_path: Arc<DataPath>, pause: Pause) {
+        if let Some(cipher) = &self.locked().cipher {
+            cipher.share_with_thread(None);
+        }
+        self.data_path = Some((data_path, pause));
+    }
+
+    fn locked(&self) -> MutexGuard<'_, endpoint::Endpoint> {
+        locked(&self.link)
+    }
+
+    fn is_owner(&self) -> bool {
+        self.data_path.as_ref().is_none_or(|(data_path, _)| data_path.owner() == Owner::EventLoop)
+    }
+
+    fn is_thread_wanted(&self) -> bool {
+        self.is_owner() && self.data_path.as_ref().is_some_and(|(it, _)| it.is_wanted())
+    }
+
+    /// Must precede a call of the handler, since a step of the data path needs the endpoint's lock.
+    fn pause(slf: &Bound<'_, Self>) {
+        let pause = slf.borrow().data_path.as_ref().map(|(_, pause)| Arc::clone(pause));
+        if let Some(pause) = pause {
+            pause();
+        }
+    }
+
+    fn of_transfer_peer<T>(
+        &self,
+        to: &Bound<'_, PyAny>,
+        read: impl FnOnce(&Peer) -> Option<T>,
+    ) -> PyResult<Option<T>> {
+        let to = address::from_python(to)?;
+        Ok(to.and_then(|to| self.locked().outbox.transfers.peer(to).and_then(read)))
     }
 
     fn now(&self, py: Python<'_>) -> PyResult<f64> {
@@ -505,15 +567,15 @@ impl Endpoint {
 
     /// Removes and returns the next outgoing datagrams. Only transfers need the clock.
     fn take(slf: &Bound<'_, Self>) -> PyResult<Vec<Datagrams>> {
-        if !slf.borrow().endpoint.has_more_to_send() {
-            return Ok(slf.borrow_mut().endpoint.outbox.take());
+        if !slf.borrow().locked().has_more_to_send() {
+            return Ok(slf.borrow().locked().outbox.take());
         }
         let now = slf.borrow().now(slf.py())?;
-        caught(|| slf.borrow_mut().endpoint.take(now))
+        caught(|| slf.borrow().locked().take(now))
     }
 
     fn report_deadline(slf: &Bound<'_, Self>) -> PyResult<()> {
-        let Some(deadline) = slf.borrow_mut().endpoint.outbox.transfers.take_deadline() else {
+        let Some(deadline) = slf.borrow().locked().outbox.transfers.take_deadline() else {
             return Ok(());
         };
         let on_deadline = slf.borrow().on_deadline.as_ref().map(|it| it.clone_ref(slf.py()));
@@ -523,16 +585,15 @@ impl Endpoint {
 
     /// Removes and returns the next outgoing datagrams, encrypted if this process has a key.
     fn take_encrypted(slf: &Bound<'_, Self>) -> PyResult<Vec<Datagrams>> {
-        let (py, datagrams) = (slf.py(), Self::take(slf)?);
-        let own = slf.borrow();
-        let Some(cipher) = own.endpoint.cipher.as_ref().filter(|_| !datagrams.is_empty()) else {
-            return Ok(datagrams);
-        };
-        let missing = || PyRuntimeError::new_err("the endpoint needs `on_events`");
-        let (now, on_events) = (own.now(py)?, own.on_events.as_ref().ok_or_else(missing)?);
-        let encrypted = caught(|| cipher.with(|cipher| cipher.encrypt(datagrams, now)))?;
-        if own.endpoint.has_cipher_events() {
-            let on_events = on_events.clone_ref(py);
+        let (py, own) = (slf.py(), slf.borrow());
+        if own.locked().cipher.is_none() {
+            return Self::take(slf);
+        }
+        let now = own.now(py)?;
+        let encrypted = caught(|| own.locked().take_encrypted(now))?;
+        if !encrypted.is_empty() && own.locked().has_cipher_events() {
+            let missing = || PyRuntimeError::new_err("the endpoint needs `on_events`");
+            let on_events = own.on_events.as_ref().ok_or_else(missing)?.clone_ref(py);
             drop(own);
             on_events.call0(py)?;
         }
@@ -545,7 +606,8 @@ impl Endpoint {
         now: f64,
     ) -> PyResult<Option<Unhandled>> {
         caught(|| {
-            let endpoint = &mut slf.borrow_mut().endpoint;
+            let own = slf.borrow_mut();
+            let mut endpoint = own.locked();
             match handler {
                 Some(handler) => {
                     let mut handler = handler.get().locked();
@@ -571,7 +633,8 @@ impl Endpoint {
             unhandled.has_verified_entries,
         )?;
         if message.is_some() {
-            let counters = &mut slf.borrow_mut().endpoint.counters;
+            let own = slf.borrow();
+            let counters = &mut own.locked().counters;
             counters.frames += 1;
             counters.messages += 1;
         }
@@ -590,7 +653,7 @@ impl Endpoint {
             return Ok(false);
         };
         let on_ready =
-            stream.borrow_mut().on_reply(reply, &mut slf.borrow_mut().endpoint.outbox)?;
+            stream.borrow_mut().on_reply(reply, &mut slf.borrow_mut().locked().outbox)?;
         if let Some(on_ready) = on_ready {
             on_ready.call0(slf.py())?;
         }
@@ -603,7 +666,8 @@ impl Endpoint {
         handler: &Bound<'_, FastPathHandler>,
         now: f64,
     ) -> PyResult<()> {
-        caught(|| handler.get().locked().committed(now, &mut slf.borrow_mut().endpoint.outbox))?;
+        Self::pause(slf);
+        caught(|| handler.get().locked().committed(now, &mut slf.borrow_mut().locked().outbox))?;
         match Self::handler(slf)? {
             Some(selector) => Self::commit(slf, &selector, now),
             None => Ok(()),
@@ -615,13 +679,18 @@ impl Endpoint {
         handler: &Bound<'_, FastPathHandler>,
         now: f64,
     ) -> PyResult<bool> {
+        Self::pause(slf);
         let committed = caught(|| {
             let mut handler = handler.get().locked();
             handler
-                .commit(now, &mut slf.borrow_mut().endpoint.outbox)
+                .commit(now, &mut slf.borrow_mut().locked().outbox)
                 .map(|()| handler.needs_python())
         })?;
-        Ok(committed?)
+        let needs_python = committed?;
+        if needs_python {
+            slf.borrow().locked().end_streak();
+        }
+        Ok(needs_python)
     }
 
     fn handler<'py>(slf: &Bound<'py, Self>) -> PyResult<Option<Bound<'py, FastPathHandler>>> {
@@ -647,6 +716,13 @@ pub struct Socket {
     closed: bool,
 }
 
+impl Socket {
+    /// See `socket::Socket::for_another_thread`.
+    pub fn for_another_thread(&self) -> socket::Socket {
+        self.socket.for_another_thread()
+    }
+}
+
 #[pymethods]
 impl Socket {
     #[new]
@@ -668,19 +744,16 @@ impl Socket {
     /// Resumes or suspends segmentation for a peer.
     fn set_segmentation(&mut self, to: &Bound<'_, PyAny>, is_enabled: bool) -> PyResult<()> {
         if let Some(to) = address::from_python(to)? {
-            let suspended = &mut self.socket.suspended;
-            if is_enabled {
-                suspended.remove(&to)
-            } else {
-                suspended.insert(to)
-            };
+            self.socket.suspended.with(|suspended| {
+                if is_enabled { suspended.remove(&to) } else { suspended.insert(to) }
+            });
         }
         Ok(())
     }
 
     /// Receives pending datagrams into an endpoint, up to the limits of one call.
     fn receive(&mut self, endpoint: &Bound<'_, Endpoint>) -> PyResult<()> {
-        caught(|| self.socket.receive(&mut endpoint.borrow_mut().endpoint))
+        caught(|| self.socket.receive(&mut endpoint.borrow().locked()))
     }
 
     /// Stops all sending, because the descriptor may soon be reused for another file.
@@ -707,7 +780,7 @@ impl Socket {
         slf.borrow_mut().no_address += no_address;
         while !slf.borrow().closed {
             caught(move || slf.borrow_mut().socket.send(&outgoing))?;
-            if !endpoint.borrow().endpoint.has_more_to_send() {
+            if !endpoint.borrow().locked().has_more_to_send() {
                 return Endpoint::report_deadline(endpoint);
             }
             outgoing = Endpoint::take_encrypted(endpoint)?;
@@ -776,7 +849,9 @@ impl ReadCallback {
 impl ReadCallback {
     fn read(&self, py: Python<'_>) -> PyResult<()> {
         let (socket, endpoint) = (self.socket.bind(py), self.endpoint.bind(py));
-        socket.borrow_mut().receive(endpoint)?;
+        if endpoint.borrow().is_owner() {
+            socket.borrow_mut().receive(endpoint)?;
+        }
         let now = self.clock.call0(py)?.extract(py)?;
         let Some(needs_python) =
             Endpoint::process(endpoint, now, self.fallback.bind(py), Some(socket))?
@@ -785,6 +860,7 @@ impl ReadCallback {
         };
         // Send the replies before running Python's follow-up work.
         Socket::send(socket, endpoint, &PyList::empty(py))?;
-        if needs_python { self.on_processed.call0(py).map(drop) } else { Ok(()) }
+        let is_due = needs_python || endpoint.borrow().is_thread_wanted();
+        if is_due { self.on_processed.call0(py).map(drop) } else { Ok(()) }
     }
 }

@@ -157,6 +157,11 @@ impl Unit {
         Ok(())
     }
 
+    /// Applies a probe's `closed_until` and window end, and returns the resulting window end.
+    fn raise_marks(&self, closed_until: u64, window_end: u64) -> u64 {
+        self.0.with(|unit| unit.raise_marks(closed_until, window_end))
+    }
+
     /// Tells it whether scans wait in Python's queue.
     #[setter]
     fn set_scans_queued(&self, queued: bool) {

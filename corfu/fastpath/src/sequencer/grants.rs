@@ -18,7 +18,7 @@ use crate::sequencer::open_tokens::{OpenGrant, OpenTokens};
 use crate::sequencer::plain_marks::{PlainMarks, plain_writes};
 use crate::sequencer::relay::{RelayAppend, Relayer};
 use crate::sequencer::write_reports::WriteReports;
-use crate::shared::Shared;
+use crate::shared::{Pause, Shared};
 use crate::token_streams::{TokenStreams, streams_of_entry};
 
 /// Maximum number of tokens in one grant (`sequencer/settings.py`).
@@ -417,6 +417,18 @@ impl Grants {
 }
 
 impl FastPathHandler for Grants {
+    fn has_kind(&self, kind: u8) -> bool {
+        GetToken::KINDS.contains(&kind) || RelayAppend::KINDS.contains(&kind)
+    }
+
+    fn share_with_thread(&self, pause: &Pause) {
+        self.reports.share_with_thread(Some(pause));
+        self.times.share_with_thread(Some(pause));
+        if let Some(relayer) = &self.relayer {
+            relayer.state.share_with_thread(Some(pause));
+        }
+    }
+
     /// Answers a token request that needs no other action. The caller must ensure that no request
     /// is waiting in Python.
     fn handle(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {

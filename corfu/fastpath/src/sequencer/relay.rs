@@ -58,10 +58,13 @@ pub struct RelayAppend<'a> {
 }
 
 impl<'a> RelayAppend<'a> {
+    /// The message kinds that `read` accepts.
+    pub const KINDS: [u8; 2] = [RELAY_APPEND, RELAY_APPEND_IF];
+
     /// Decodes the message. Returns None if it has another kind or is malformed.
     pub fn read(head: &Head, body: &'a [u8]) -> Option<Self> {
         let (front, rest) = body.split_at_checked(4 * 8 + 16)?;
-        if !matches!(head.kind, RELAY_APPEND | RELAY_APPEND_IF) || head.offset > OFFSET_MAX {
+        if !Self::KINDS.contains(&head.kind) || head.offset > OFFSET_MAX {
             return None;
         }
         let mut fields = Fields(front);

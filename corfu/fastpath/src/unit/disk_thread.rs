@@ -1,5 +1,5 @@
-//! A thread that writes and syncs journal batches. It touches no other state, and signals each
-//! completed batch through a socket that the event loop watches.
+//! A thread that writes and syncs journal batches. It completes each commit as a step of the data
+//! path, or else signals it through a socket that the event loop watches.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
@@ -8,11 +8,12 @@ use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::Instant;
 
 use crate::link::gather::GatherBuffer;
+use crate::shared::begin_concurrent_section;
 
 /// Data to write and sync.
 pub struct Batch {
@@ -79,6 +80,9 @@ impl Times {
 
 type Failure = Arc<Mutex<Option<io::Error>>>;
 
+/// Completes a commit, or returns false if the event loop must do that.
+pub type Complete = Box<dyn Fn() -> bool + Send + Sync>;
+
 /// A handle for submitting batches to the thread.
 #[derive(Clone)]
 pub struct Batches(Sender<Option<Batch>>);
@@ -95,6 +99,8 @@ impl Batches {
 pub struct DiskThread {
     /// The handle for submitting batches.
     pub batches: Batches,
+    /// Called after each batch, once it is set.
+    pub complete: Arc<OnceLock<Complete>>,
     events: UnixStream,
     failure: Failure,
     times: Arc<Times>,
@@ -111,11 +117,13 @@ impl DiskThread {
         let thread_failure = Arc::clone(&failure);
         let times = Arc::new(Times::default());
         let thread_times = Arc::clone(&times);
-        let thread = thread::Builder::new()
-            .name("disk-0".into())
-            .spawn(move || work(&batches, notifier, &thread_failure, &thread_times))?;
+        let complete = Arc::new(OnceLock::new());
+        let thread_complete = Arc::clone(&complete);
+        let thread = thread::Builder::new().name("disk-0".into()).spawn(move || {
+            work(&batches, notifier, &thread_complete, &thread_failure, &thread_times)
+        })?;
         let thread = Mutex::new(Some(thread));
-        Ok(Self { batches: Batches(sender), events, failure, times, thread })
+        Ok(Self { batches: Batches(sender), complete, events, failure, times, thread })
     }
 
     /// Returns a descriptor that becomes readable when a batch has finished.
@@ -171,9 +179,11 @@ impl DiskThread {
 fn work(
     batches: &Receiver<Option<Batch>>,
     mut notifier: UnixStream,
+    complete: &OnceLock<Complete>,
     failure: &Mutex<Option<io::Error>>,
     times: &Times,
 ) {
+    begin_concurrent_section();
     while let Ok(Some(batch)) = batches.recv() {
         let began = Instant::now();
         let written = write_all_at(&batch.file, &batch.data, batch.position);
@@ -182,7 +192,8 @@ fn work(
             return;
         }
         times.add(began.elapsed().as_micros() as u64);
-        if notifier.write_all(&[0]).is_err() {
+        let is_complete = complete.get().is_some_and(|complete| complete());
+        if !is_complete && notifier.write_all(&[0]).is_err() {
             // The other end of the socket was closed.
             return;
         }

@@ -18,7 +18,7 @@ use crate::link::gather::GatherBuffer;
 use crate::link::handler::{FastPathHandler, Message};
 use crate::link::outbox::Outbox;
 use crate::planted::planted;
-use crate::shared::Shared;
+use crate::shared::{Pause, Shared};
 use crate::unit::chain_position::ChainPosition;
 use crate::unit::confirmations::{Confirmation, Confirmations};
 use crate::unit::deferred_reads::DeferredReads;
@@ -253,6 +253,30 @@ impl FastPathHandler for Unit {
         done.is_some()
     }
 
+    fn has_kind(&self, kind: u8) -> bool {
+        matches!(kind, WRITE | FORWARD | FAN_OUT_WRITE | OFFER | DELIVER | DURABLE)
+            || matches!(kind, FILL | FILL_LIST | READ | READ_FILTERED | READ_PARTIAL)
+    }
+
+    fn share_with_thread(&self, pause: &Pause) {
+        let Store { tail, index, memory, tentative, streams, reducer, .. } = &self.store;
+        let pause = Some(pause);
+        tail.share_with_thread(pause);
+        index.share_with_thread(pause);
+        memory.share_with_thread(pause);
+        tentative.share_with_thread(pause);
+        streams.share_with_thread(pause);
+        reducer.share_with_thread(pause);
+        self.confirmations.share_with_thread(pause);
+        self.early_notices.share_with_thread(pause);
+        self.parked.share_with_thread(pause);
+        self.filtered.share_with_thread(pause);
+    }
+
+    fn commits_done(&self) -> u64 {
+        self.store.tail.with(|tail| tail.commits_done)
+    }
+
     fn commit(&mut self, now: f64, out: &mut Outbox) -> io::Result<()> {
         self.spent_us = 0;
         self.wake(now, out);
@@ -330,6 +354,16 @@ impl Unit {
             waiting: VecDeque::new(),
             sequence: OWN_REQUESTS,
         }
+    }
+
+    /// Applies a probe's `closed_until` and window end, and returns the resulting window end.
+    pub fn raise_marks(&mut self, closed_until: u64, window_end: u64) -> u64 {
+        if let Some(position) = &mut self.chain_position {
+            position.closed_until = position.closed_until.max(closed_until);
+            position.start = position.start.max(closed_until);
+        }
+        self.window_end = self.window_end.max(window_end);
+        self.window_end
     }
 
     /// Returns true if parked Reads have yet to be woken or served.

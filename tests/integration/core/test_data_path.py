@@ -1,0 +1,243 @@
+"""The data-path thread of a unit with a real socket and disk, in the test's own event loop.
+
+A blocking receive blocks that loop too, so only the thread can reply to it.
+"""
+
+import asyncio
+import contextlib
+import os
+import random
+import socket
+import time
+
+import pytest
+from msgspec.structs import replace
+
+from corfu.fastpath import native
+from corfu.link import Link
+from corfu.messages import Ping, Probed, Sealed, Written, WrongEpoch
+from corfu.runtime.disk import FileDisk
+from corfu.runtime.disk_worker import ThreadDiskWorker
+from corfu.runtime.endpoint import client_driver
+from corfu.runtime.udp import bind_udp
+from corfu.storage_units.process import UnitProcess, format_unit
+from corfu.storage_units.settings import UnitSettings
+from corfu.types import Address, Incarnation, SyncMode, UnitId
+from tests.unit.storage_units.unit_bench import (
+    CLUSTER,
+    LEADER,
+    Bench,
+    layout,
+    request,
+    unit_value,
+    write,
+)
+
+pytestmark = pytest.mark.skipif(native() is None, reason="needs the fast path")
+
+SETTINGS = UnitSettings(journal_file_bytes=1 << 20)
+DEADLINE_S = 60
+
+
+class Client:
+    """Writes consecutive offsets, and records the replies."""
+
+    def __init__(self, sock, to):
+        self._sock, self._to = sock, to
+        session = Incarnation(bytes(16))
+        self._link = Link(
+            cluster=CLUSTER, session=session, settings=SETTINGS.link, rng=random.Random(1)
+        )
+        self.sent = 0
+        self.replies = {}
+
+    def send(self, epoch=1):
+        message = replace(write(self.sent, self.sent + 1, epoch), window_end=self.sent + 1)
+        self._link.send(self._to, message, 0.0)
+        for datagram, to in self._link.outgoing():
+            self._sock.sendto(datagram, to)
+        self.sent += 1
+
+    def is_answered(self, within_s):
+        """Block until all writes have a reply, but at most this long for each."""
+        self._sock.settimeout(within_s)
+        with contextlib.suppress(TimeoutError, BlockingIOError):
+            while len(self.replies) < self.sent:
+                for message, _ in self._link.receive(self._sock.recv(65536), self._to, 0.0):
+                    self.replies[message.offset] = message
+        return len(self.replies) == self.sent
+
+    async def wait(self):
+        while not self.is_answered(0):  # noqa: ASYNC110 - the loop must not read this socket
+            await asyncio.sleep(0)
+
+
+class Running:
+    def __init__(self, process, driver, client):
+        self.process, self._driver, self.client = process, driver, client
+        self.thread = process.driver._data_path.thread
+
+    async def ask(self, message):
+        message = replace(message, request=self._driver.new_request())
+        return await self._driver.ask(self.process.driver.address, message, DEADLINE_S)
+
+    def seal_message(self, epoch):
+        return replace(Bench(1).seal_message(epoch), session=self.process.core.session)
+
+    async def start_thread(self):
+        while not self.thread.is_running:
+            self.client.send()
+            await self.client.wait()
+
+    async def repeat_until(self, holds):
+        """Repeat an experiment, because the thread also stops if the machine stalls this test."""
+        while True:
+            await self.start_thread()
+            if holds():
+                return
+            await self.client.wait()
+            await asyncio.sleep(0)
+
+
+@contextlib.asynccontextmanager
+async def running(folder, sync):
+    own, loop, failures = unit_value(1), asyncio.get_running_loop(), []
+    disk = FileDisk(folder)
+    format_unit(
+        disk,
+        cluster=CLUSTER,
+        unit=own.id,
+        incarnation=own.incarnation,
+        sync=sync,
+        settings=SETTINGS,
+    )
+    worker = ThreadDiskWorker(disk, loop.call_soon_threadsafe, failures.append)
+    datagrams = await bind_udp("127.0.0.1", 0, native=native())
+    process = UnitProcess(
+        disk=disk,
+        worker=worker,
+        datagrams=datagrams,
+        loop=loop,
+        rng=random.Random(1),
+        entropy=os.urandom,
+        settings=SETTINGS,
+        boot_id="boot",
+        log=print,
+        on_fatal=failures.append,
+        native=native(),
+    )
+    process.start()
+    try:
+        async with (
+            asyncio.timeout(DEADLINE_S),
+            client_driver((datagrams.address,), CLUSTER) as driver,
+        ):
+            with socket.socket(type=socket.SOCK_DGRAM) as sock:
+                unit = Running(process, driver, Client(sock, Address(*datagrams.address)))
+                assert isinstance(await unit.ask(unit.seal_message(1)), Sealed)
+                await unit.ask(Bench(1).install_message(replace(layout(1, [1]), sync=sync)))
+                yield unit
+    finally:
+        process.kill()
+        worker.close()
+        disk.close()
+    assert not failures
+
+
+@pytest.fixture(params=list(SyncMode), ids=lambda mode: mode.value)
+def opened(request, tmp_path):
+    return running(tmp_path, request.param)
+
+
+async def test_writes_are_committed_and_answered_while_python_is_blocked(opened):
+    async with opened as unit:
+
+        def answers_alone():
+            return all(unit.client.send() or unit.client.is_answered(1) for _ in range(10))
+
+        await unit.repeat_until(answers_alone)
+        assert {type(each) for each in unit.client.replies.values()} == {Written}
+
+
+@pytest.mark.rule("one-owner-at-a-time")
+async def test_any_use_of_the_state_pauses_the_thread_until_the_callback_ends(opened):
+    async with opened as unit:
+        await unit.start_thread()
+        store = unit.process.core.store
+        tail = store.local_tail
+        unit.client.send()
+        assert not unit.client.is_answered(0.02)
+        assert (store.local_tail, unit.thread.is_running) == (tail, False)
+        await unit.client.wait()
+        assert store.local_tail == tail + 1
+
+
+@pytest.mark.rule("one-owner-at-a-time")
+async def test_seal_among_writes_reports_exactly_the_acknowledged_ones(opened):
+    async with opened as unit:
+        await unit.start_thread()
+        sealing = asyncio.ensure_future(unit.ask(unit.seal_message(2)))
+        while not sealing.done():
+            await unit.client.wait()
+            for _ in range(20):
+                unit.client.send()
+            await asyncio.sleep(0)
+        unit.client.send()
+        await unit.client.wait()
+        tail = sealing.result().local_tail
+        kinds = [type(unit.client.replies[offset]) for offset in range(unit.client.sent)]
+        assert kinds == [Written] * tail + [WrongEpoch] * (unit.client.sent - tail)
+        assert kinds[-1] is WrongEpoch
+
+
+@pytest.mark.rule("declined-request-is-not-overtaken")
+async def test_write_waits_behind_one_that_needs_python(opened):
+    async with opened as unit:
+        await unit.start_thread()
+        unit.client.send(epoch=2)
+        unit.client.send()
+        assert not unit.client.is_answered(0.05)
+        assert len(unit.client.replies) == unit.client.sent - 2
+        await unit.client.wait()
+        assert type(unit.client.replies[unit.client.sent - 1]) is Written
+
+
+@pytest.mark.rule("probes-run-concurrently")
+async def test_probes_and_pings_do_not_pause_the_thread(opened):
+    async with opened as unit:
+        core = unit.process.core
+
+        def continues():
+            now = unit.process.driver.now()
+            probe = Bench(1).probe_message(closed_until=unit.client.sent)
+            effects = core.handle(probe, LEADER, now)
+            effects += core.handle(Ping(request(), UnitId(2)), LEADER, now)
+            probed = effects[0].message
+            assert (probed.local_tail, probed.closed_until) == (unit.client.sent,) * 2
+            return unit.thread.is_running
+
+        await unit.repeat_until(continues)
+
+
+async def test_probe_that_waits_for_a_commit_of_the_thread_is_answered(opened):
+    async with opened as unit:
+        for _ in range(20):
+            await unit.start_thread()
+            probing = asyncio.ensure_future(unit.ask(Bench(1).probe_message()))
+            while not probing.done():
+                unit.client.send()
+                await unit.client.wait()
+                await asyncio.sleep(0)
+            assert isinstance(probing.result(), Probed)
+
+
+async def test_idle_thread_returns_the_socket_to_the_event_loop(opened):
+    async with opened as unit:
+        await unit.start_thread()
+        deadline = time.monotonic() + DEADLINE_S
+        while unit.thread.is_running:
+            assert time.monotonic() < deadline
+            os.sched_yield()
+        unit.client.send()
+        await unit.client.wait()
+        assert not unit.thread.is_running
