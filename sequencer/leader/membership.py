@@ -179,8 +179,10 @@ class MembershipDriver:
             return None
         core = self._context.core
         own = core.state.replica(core.identity.replica)
-        is_new = any(not is_listed(layout.replicas, own) for layout in core.state.history)
-        if not is_new or self._context.now() - core.paxos.joined_at >= _KNOWN_AFTER_S:
+        # The history is bounded, so only the first epoch proves that this replica was never added.
+        oldest = next(iter(core.state.history), core.state.active)
+        is_initial = oldest.epoch == 1 and is_listed(oldest.replicas, own)
+        if is_initial or self._context.now() - core.paxos.joined_at >= _KNOWN_AFTER_S:
             return None
         return f"idle clients need {_KNOWN_AFTER_S:g} s to learn of replica {own.id}"
 

@@ -13,6 +13,7 @@ from corfu.messages import Accepted, Chosen, FindStreams, Heartbeat, NotLeader
 from corfu.runtime.known_replicas import REPLICAS_NAME, read_replicas
 from corfu.sequencer.paxos import storage
 from corfu.sequencer.paxos.storage import read_snapshot
+from corfu.sequencer.state import model
 from corfu.sequencer.state.model import RemoveReplica, changes_membership
 from corfu.tools.lab.sim.archive.archivers import archiver_host
 from corfu.tools.lab.sim.operators.disasters import RecoveryOperator
@@ -53,6 +54,25 @@ async def test_only_replica_moves_and_idle_clients_and_restarted_units_follow(wo
     spare.start()
     await asyncio.sleep(3)
     assert any("it is a spare" in line for line in spare.log)
+
+
+@pytest.mark.rule("clients-know-a-replica")
+@pytest.mark.parametrize("limit", ["HISTORY_MAX", "HISTORY_BYTES_MAX"])
+@scenario_test(replicas=1, units_per_chain=3)
+async def test_dropped_unit_learns_of_a_replica_whose_admission_has_left_the_history(
+    world, monkeypatch, limit
+):
+    monkeypatch.setattr(model, limit, 1)
+    dropped = world.units[2]
+    dropped.kill()
+    await world.reach(world.addition(), world.addition())
+    await world.submit(*(removals := (world.removal(1), world.removal(2))))
+    await asyncio.sleep(6)
+    dropped.start()
+    for goal in removals:
+        assert await world.outcome(goal) is GoalStatus.DONE
+    assert any("it becomes a spare" in line for line in dropped.log)
+    assert world.replica(3).address in read_replicas(dropped.disk)
 
 
 @scenario_test(replicas=1)
