@@ -30,10 +30,10 @@ async def passing_lost_ranges(
         async with aclosing(scan(start)) as lists:
             async for values in lists:
                 yield values
-                if not (cluster.has_seen_loss and values):
+                if not values or values[-1].state is not State.LOST:
                     continue
                 listed += sum(value.state is State.LOST for value in values)
-                if listed < listed_max or values[-1].state is not State.LOST:
+                if listed < listed_max:
                     continue
                 until = await lost_until(cluster, last := values[-1].offset)
                 rest = range(last + 1, until if end is None else min(end, until))
