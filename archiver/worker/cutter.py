@@ -20,6 +20,8 @@ from corfu.archiver.reads.partition_sizes import measure_for
 from corfu.archiver.stores.pacer import Pacer
 from corfu.archiver.stores.settings import REQUEST_TIMEOUT_S, ArchiverSettings
 from corfu.client.log_client import LogClient
+from corfu.client.reads.gaps import LONG_LOSS_OFFSETS
+from corfu.client.reads.lost_ranges import lost_until
 from corfu.errors import WireError
 from corfu.formats.archived_entry import NO_DETAILS, Row, lost_rows
 from corfu.formats.compression import EntryCodec
@@ -120,7 +122,16 @@ class Cutter:
                         room -= _memory_bytes(row)
                     self._end = Offset(value.offset + 1)
                     if room <= 0:
+                        if value.state is State.LOST:
+                            await self._pass_lost_range(end)
                         return
+
+    async def _pass_lost_range(self, end: Offset) -> None:
+        """Add the rest of a long lost range that filled the buffer before the scan passed it."""
+        until = min(end, await lost_until(self._log.internals.backend.cluster, self._end))
+        if until - self._end >= LONG_LOSS_OFFSETS:
+            self._rows += lost_rows(Offset(until - 1), until - self._end)
+            self._end = until
 
     async def _row_of(self, value: Value) -> Row | None:
         """Return the row of a value; None for a part of a large append."""

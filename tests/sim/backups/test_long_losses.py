@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 import corfu
+from corfu.archiver.worker import cutter
 from corfu.archiver.worker.range_planner import RangePlanner
 from corfu.client.reads import chain_reader
 from corfu.cluster.layout import join_ranges, with_skip
@@ -165,6 +166,17 @@ def test_long_range_that_only_the_units_record_is_passed(recorded, how):
     recorded.play(steps)
     if how == "backup":
         Restored(recorded).play(lambda restored: check(restored, lost))
+
+
+def test_archiver_passes_a_long_range_with_files_of_few_rows(recorded, monkeypatch):
+    monkeypatch.setattr(cutter, "ROW_COST_BYTES", 100 * cutter.ROW_COST_BYTES)
+
+    async def steps(_):
+        await recorded.run_archive(await recorded.archive_on())
+        assert recorded.states()[0].trim_mark > recorded.lost.end
+        await check(recorded, recorded.lost)
+
+    recorded.play(steps)
 
 
 def test_scan_continues_if_the_units_ignore_the_request_for_a_lost_end(recorded):
