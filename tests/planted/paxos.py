@@ -73,8 +73,8 @@ BUGS = (
                 Committer,
                 "send_when_durable",
                 (
-                    "if needed <= self._journal.commits_done:",
-                    "if needed <= self._journal.commits_done or planted():",
+                    "if needed <= done:",
+                    "if needed <= done or planted():",
                 ),
             ),
         ),

@@ -221,7 +221,7 @@ def test_simulate_clients_make_progress_when_a_minority_stops(seed: int) -> None
     assert report.faults["minority stops"] == 1
 
 
-@pytest.mark.parametrize("name", ["PaxosNode.tick", "SuccessorMonitor._tick"])
+@pytest.mark.parametrize("name", ["ReplicaCore._tick_paxos", "SuccessorMonitor._tick"])
 def test_simulate_timer_that_is_not_rescheduled_is_detected(monkeypatch, name):
     move = Timer.move
     monkeypatch.setattr(Timer, "move", lambda timer: timer.run.__qualname__ == name or move(timer))

@@ -394,6 +394,8 @@ def damage(bench: Bench, *offsets: int, named: bool = True) -> None:
             store.memory.forget_name(offset)
             store.memory._cache.pop(offset)
         store.mark_damaged(offset, store.index.get(offset), None)
+    # A unit finds damage within an event, whose end schedules the repair.
+    bench.run(bench.unit.work(bench.now))
 
 
 @pytest.mark.rule("head-repairs-later")
