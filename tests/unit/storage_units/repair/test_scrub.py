@@ -448,8 +448,8 @@ def test_head_only_reports_damage_that_it_cannot_identify() -> None:
 
 def test_frozen_unit_requests_no_repair() -> None:
     bench = chain()[3]
-    damage(bench, 7)
     bench.unit.store.unit_state.frozen = True
+    damage(bench, 7)
     assert bench.unit.deadline == 60.0, "the first scrub alone"
 
 
