@@ -34,6 +34,9 @@ program's inheritable files, such as a listening socket."""
 _RESTART_S = 10.0
 """The least time between two starts of the process."""
 
+_SEND_BUFFER_BYTES = 256 << 10
+"""An update that does not fit waits for the next one. The default on macOS is only 8 KiB."""
+
 _UNSENT_BYTES_MAX = 16 << 20
 """A process that is this far behind is stopped or hung, and is replaced."""
 
@@ -51,6 +54,7 @@ class SenderProcess:
         self._input: int | None = None
         self._unsent = bytearray()
         self._started_at = -math.inf
+        self._last_error = ""
 
     def send(self, update: object) -> None:
         """Send an update without blocking, and start the process if necessary.
@@ -64,7 +68,9 @@ class SenderProcess:
             if self._input is not None:
                 self._write(self._input, pickle.dumps(update))
         except OSError as error:
-            warn_always(STANDBY_FAILURE_TEXT, error)
+            if str(error) != self._last_error:
+                self._last_error = str(error)
+                warn_always(STANDBY_FAILURE_TEXT, error)
             self._close_input()
 
     def close(self) -> None:
@@ -107,6 +113,7 @@ def _spawn() -> int:
         (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
     )
     with own, other:
+        own.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
         starter = unpatched(os, "posix_spawn")(
             python, argv, environment, file_actions=actions, setpgroup=0, setsigmask=_BLOCKED
         )

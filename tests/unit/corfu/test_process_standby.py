@@ -2,6 +2,7 @@
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 
@@ -58,5 +59,18 @@ def test_program_that_waits_for_all_its_children_does_not_wait_for_the_process()
 
 def test_program_that_embeds_python_is_not_started_again(sender, monkeypatch, caplog):
     monkeypatch.setattr(sys, "executable", "/usr/bin/uwsgi")
-    sender.send((1, None))
-    assert "'/usr/bin/uwsgi', which is not a Python interpreter" in caplog.text
+    monkeypatch.setattr(process_standby, "_RESTART_S", 0)
+    for _ in range(3):
+        sender.send((1, None))
+    assert caplog.text.count("'/usr/bin/uwsgi', which is not a Python interpreter") == 1
+
+
+@pytest.mark.processes
+@pytest.mark.more
+def test_long_update_is_written_at_once_if_the_default_buffer_is_small(sender, monkeypatch):
+    pair = socket.socketpair()
+    pair[0].setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8192)
+    monkeypatch.setattr(socket, "socketpair", lambda: pair)
+    sender.send((bytes(100_000), None))
+    assert sender._input is not None
+    assert not sender._unsent
