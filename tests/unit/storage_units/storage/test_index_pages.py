@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
@@ -18,6 +19,7 @@ from corfu.storage_units.storage.index import (
     entry_digest,
     pack_cell,
 )
+from corfu.storage_units.storage.index_file import index_name
 from corfu.storage_units.storage.index_pager import BlockingIndex
 from corfu.storage_units.storage.index_pages import page_file_name
 from corfu.storage_units.storage.loader import UnitLoader
@@ -234,3 +236,24 @@ def test_paged_index_answers_like_a_resident_one_or_raises(implementation, seed)
         resident.set(offset, first)
     for mark in range(0, 700, 7):
         take_step(mark)
+
+
+def test_index_file_is_complete_if_blocks_are_closed_and_paged_out_between_steps(bench):
+    store, end = bench.unit.store, ENTRIES
+    serial, blocking = store.journal.serial, BlockingIndex(store.pages, bench.disk)
+    while store.journal.serial == serial:
+        bench.give(write(end, end + 1))
+        end += 1
+    bench.run(bench.unit.maintain(bench.now))
+    closed_until = ENTRIES
+    while blocking.call(store.files.index_step):
+        closed_until = min(closed_until + 7, end)
+        bench.give(bench.probe_message(closed_until=closed_until), LEADER)
+        page_out(bench)
+    bench.maintain()
+    assert index_name(serial) in bench.disk.names()
+    bench.start()
+    store = bench.unit.store
+    assert serial in store.files.indexed
+    states = BlockingIndex(store.pages, bench.disk)
+    assert {states.call(partial(store.state, at)) for at in range(end)} == {State.DATA}
