@@ -9,8 +9,9 @@ from corfu.admin.admin_client import AdminClient
 from corfu.health.network import network_remarks
 from corfu.link.path_mtu import RAISE_S_MAX
 from corfu.messages import Cell
+from corfu.tools.lab.sim.limits import lowered_limits
 from corfu.tools.lab.sim.machine.network import PathFault
-from corfu.tools.lab.sim.options import RELIABLE_NETWORK
+from corfu.tools.lab.sim.options import RELIABLE_NETWORK, Options
 from tests.health import status_with, texts
 from tests.sim.cluster import ClusterScenario
 from tests.sim.released_clients import connect, released_clients
@@ -170,3 +171,18 @@ def test_bulk_appends_to_small_receive_buffers_survive_loss(keys, native_share, 
         assert world.units[0].process.driver.counters().retransmits > 0
 
     run(steps, datagram_bytes_max=datagram_bytes, keys=keys, native_share=native_share, replicas=1)
+
+
+@pytest.mark.rule("small-buffer-limits-window")
+@pytest.mark.parametrize("native_share", [0, 1])
+def test_released_client_uses_servers_that_advertise_small_buffers(native_share):
+    async def steps(world):
+        log, records = await connect(world), [bytes(30_000), *RECORDS]
+        positions = [await log.append(each) for each in records]
+        assert [(await log.read(each)).data for each in positions] == records
+        head, successor = world.units[:2]
+        assert head.process.driver.link.receive_buffers.small_size(successor.address) == 212_992
+
+    limits = ("tools.lab.sim.machine.network.GRANTED_BYTES_MAX=212992",)
+    with released_clients(), lowered_limits(Options(limits=limits)):
+        run(steps, route_bytes_max=1472, keys="on", replicas=1, native_share=native_share)

@@ -34,6 +34,7 @@ HASHES = "messages.transactions.CONDITION_HASHES_MAX=16"
 PYTHON_ONLY = frozenset(
     (
         "formats.reducer.MIXED_BYTES_MIN",
+        "link.receive_buffers.SMALL_BUFFER_BURST_BYTES_MAX",
         "storage_units.handlers.reads.UNREPORTED_MAX",
         "storage_units.handlers.selection.BLOCK_OFFSETS_MIN",
         "storage_units.handlers.selection.REDUCING_US_MAX",

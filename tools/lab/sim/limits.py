@@ -32,6 +32,8 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "link_meter.PEERS_MAX": (6, 8),
     "link.path_mtu.STARTS_MAX": (2, 4),
     "link.path_mtu.LOSSES_MAX": (1, 2),
+    "link.receive_buffers.SMALL_BUFFER_BURST_BYTES_MAX": (1000,),
+    "tools.lab.sim.machine.network.GRANTED_BYTES_MAX": (65_536, 212_992),
     # Clients: appends and reads.
     "client.bytes_in_flight_max": (2000, 20_000),
     "client.queue_bytes_max": (2000, 20_000),

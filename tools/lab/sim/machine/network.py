@@ -16,7 +16,9 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+from corfu.runtime.portability import is_linux
 from corfu.runtime.segmentation import gso_batches
+from corfu.runtime.sockets import BUFFER_BYTES
 from corfu.types import Address
 
 from .cpu import SimCpu
@@ -24,6 +26,9 @@ from .loop import GROUP, VirtualLoop
 from .nat import SimNat
 
 Receive = Callable[[bytes, Address], None]
+
+_GRANTED_BYTES_MAX = 4 << 20
+"""The kernel's limit on socket buffers. Seeds lower it, because most kernels grant far less."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -321,6 +326,17 @@ class SimDatagrams:
             self._receive(data, source)
 
 
+class _SmallBufferDatagrams(SimDatagrams):
+    """A socket that reports a small receive buffer: rule `small-buffer-limits-window`."""
+
+    __slots__ = ()
+
+    @property
+    def recv_buffer_bytes(self) -> int:
+        """See `BufferedDatagrams`."""
+        return _GRANTED_BYTES_MAX * (2 if is_linux() else 1)
+
+
 class SimNetwork:
     """The network of one simulated cluster.
 
@@ -360,7 +376,8 @@ class SimNetwork:
         """
         if address in self._endpoints:
             raise OSError(errno.EADDRINUSE, f"{address} is in use")
-        endpoint = SimDatagrams(self, address)
+        kind = _SmallBufferDatagrams if _GRANTED_BYTES_MAX < BUFFER_BYTES else SimDatagrams
+        endpoint = kind(self, address)
         self._endpoints[address] = endpoint
         return endpoint
 
