@@ -11,7 +11,7 @@ from corfu.cluster.addresses import parse_address
 from corfu.errors import UsageError
 from corfu.health.archive_report import ArchiveReport
 from corfu.health.checks import checked
-from corfu.health.departures import Departure, departures
+from corfu.health.departures import Departure, departures, older_departures
 from corfu.health.network import affected_units
 from corfu.health.problems import Problem, ProblemCode
 from corfu.health.services import FIRST_REPORT_S, awaited_kinds
@@ -113,11 +113,12 @@ async def _collect(
         status, services=services, contacts=contacts, holes=holes, left=left, archive=archive
     )
     status = replace(status, other_servers=await _other_servers(client, status, before))
+    problems = [*older_departures(_gone(status), left, status.best.goal_records)]
     if _lacks_a_reply(status):
         name = f"replica {status.best.replica}"
         text = f"the leader, {name}, has not answered all requests, so this report is incomplete"
-        unread = Problem(ProblemCode.STATUS_INCOMPLETE, name, text, "run the command again")
-        status = replace(status, read_problems=(*status.read_problems, unread))
+        problems.append(Problem(ProblemCode.STATUS_INCOMPLETE, name, text, "run the command again"))
+    status = replace(status, read_problems=(*status.read_problems, *problems))
     return checked(replace(status, at=client.driver.now(), unix_time=wall()))
 
 
@@ -267,7 +268,7 @@ async def _departed_units(
     budget_s: float,
     wall: Callable[[], float],
 ) -> tuple[Departure, ...]:
-    """Return the units that left the layout, unless they were drained or have a network fault."""
+    """Return the departures of the units that have failed."""
     if not (gone := _gone(status)):
         return ()
     if before is not None and (before.best.layout, _gone(before)) == (status.best.layout, gone):
@@ -278,4 +279,6 @@ async def _departed_units(
 
 
 def _gone(status: ClusterStatus) -> set[UnitId]:
-    return set(status.best.gone) - set(status.best.drained) - affected_units(status)
+    """Return the units that left the layout, unless drained, released or on a faulty network."""
+    explained = *status.best.drained, *status.leader_findings.released, *affected_units(status)
+    return set(status.best.gone).difference(explained)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 from itertools import pairwise
 
+from corfu.cluster.goals import GoalKind, GoalRecord
 from corfu.cluster.layout import Layout, Unit
 from corfu.text.display import timestamp_text
 from corfu.types import Epoch, UnitId
@@ -28,19 +29,31 @@ class Departure:
     @property
     def problem(self) -> Problem:
         """The departure and its remedy. The unit is expected until an operator gives it up."""
-        name, when = (
-            f"unit {self.unit.id}",
-            "" if self.at is None else f" at {timestamp_text(self.at)}",
-        )
+        name = f"unit {self.unit.id}"
+        when = "" if self.at is None else f" at {timestamp_text(self.at)}"
         text = f"{name}, at {self.unit.address}, left the layout{when} (epoch {self.epoch})"
         if self.abandoned:
             remedy = "it was abandoned, and comes back only if it is formatted again"
             return Problem(ProblemCode.UNIT_ABANDONED, name, text, remedy)
-        remedy = (
-            "start it again, and it comes back by itself; if it is gone permanently, add a spare "
-            f"and run corfu unit drain {self.unit.id}"
-        )
-        return Problem(ProblemCode.UNIT_LEFT, name, text, remedy)
+        return Problem(ProblemCode.UNIT_LEFT, name, text, _remedy(self.unit.id))
+
+
+def _remedy(id_: UnitId) -> str:
+    return (
+        "start it again, and it comes back by itself; if it is gone permanently, add a spare "
+        f"and run corfu unit drain {id_}"
+    )
+
+
+def older_departures(
+    gone: Set[UnitId], found: Iterable[Departure], goals: Iterable[GoalRecord]
+) -> Iterator[Problem]:
+    """Report the units in `gone` whose departures the layout history no longer has."""
+    abandonments = (each.goal for each in goals if each.goal.kind is GoalKind.ABANDON_CHAIN)
+    abandoned = (id_ for goal in abandonments for id_ in goal.units)
+    for id_ in sorted(gone - {*abandoned, *(each.unit.id for each in found)}):
+        text = f"unit {id_} left the layout, and has not returned"
+        yield Problem(ProblemCode.UNIT_LEFT, f"unit {id_}", text, _remedy(id_))
 
 
 def departures(

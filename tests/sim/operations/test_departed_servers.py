@@ -7,11 +7,12 @@ import pytest
 
 from corfu.admin.admin_client import AdminClient
 from corfu.admin.goal_client import set_goal
+from corfu.admin.maintenance_client import start_maintenance
 from corfu.admin.placement import former_members
 from corfu.cluster.goals import GoalKind
 from corfu.sequencer.state.commands import apply_command
 from corfu.sequencer.state.directory import Directory
-from corfu.sequencer.state.model import AddGoal
+from corfu.sequencer.state.model import HISTORY_MAX, AddGoal
 from corfu.tools.cli.cluster import status
 from corfu.tools.cli.common.connections import new_goal
 from corfu.tools.cli.deployment.apply_status import ClusterStatus as DeployedStatus
@@ -61,6 +62,37 @@ async def test_replaced_unit_degrades_the_cluster_until_it_is_drained(world):
     assert (await set_goal(log.directory._cluster, new_goal(GoalKind.DRAIN_UNIT, 2), 5)).accepted
     await asyncio.sleep(2)
     assert (await status_json(world))["healthy"]
+
+
+@cluster_test(replicas=1, units_per_chain=2, spares=1)
+async def test_replaced_unit_is_reported_after_the_history_has_lost_its_departure(world):
+    log = await world.log()
+    await log.append(b"x")
+    world.units[1].kill()
+    await asyncio.sleep(20)
+    for _ in range(HISTORY_MAX):
+        world.leader.kill()
+        world.replicas[0].start()
+        await log.append(b"x", timeout=30)
+    await asyncio.sleep(5)
+    (problem,) = (found := await status_json(world))["problems"]
+    assert (found["left"], problem.endswith("corfu unit drain 2")) == ([], True)
+    assert (await set_goal(log.directory._cluster, new_goal(GoalKind.DRAIN_UNIT, 2), 5)).accepted
+    await asyncio.sleep(2)
+    assert (await status_json(world))["healthy"]
+
+
+@cluster_test(replicas=1, units_per_chain=2, spares=1)
+async def test_spare_that_a_maintenance_releases_is_not_reported_as_failed(world):
+    log = await world.log()
+    await log.append(b"x")
+    await start_maintenance(log.directory._cluster, [2], 10, 5)
+    await log.append(b"x")
+    async with asyncio.timeout(60):
+        while not (found := await status_json(world))["released"]:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+    assert found["departed_units"] == [3]
+    assert "unit_left" not in {each["code"] for each in found["findings"]}
 
 
 @placed_test(archivers=3, units_per_chain=2)

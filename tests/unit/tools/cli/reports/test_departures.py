@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from corfu.cluster.goals import GoalKind, GoalRecord, GoalStatus
 from corfu.cluster.layout import Layout, Segment
-from corfu.health.departures import departures
+from corfu.health.departures import departures, older_departures
 from corfu.text.display import duration_text
+from corfu.tools.cli.common.connections import new_goal
 from corfu.types import Epoch, Offset, UnitId
 from tests.unit.corfu.client_world import make_layout
 
@@ -39,6 +41,12 @@ def test_unit_of_an_abandoned_chain_comes_back_only_formatted() -> None:
     found = departures((BOTH, after), {UnitId(3), UnitId(4)}, {})
     assert [(each.unit.id, each.abandoned) for each in found] == [(3, True), (4, True)]
     assert "formatted again" in str(found[0].problem)
+
+
+def test_unit_that_the_history_lacks_is_reported_unless_it_was_abandoned() -> None:
+    found = departures((BOTH, ONE_LEFT), {4, 5, 6}, {})
+    goal = GoalRecord(new_goal(GoalKind.ABANDON_CHAIN, 6), GoalStatus.DONE, "")
+    assert [each.subject for each in older_departures({4, 5, 6}, found, [goal])] == ["unit 5"]
 
 
 def test_duration_is_formatted_with_useful_precision() -> None:
