@@ -2,6 +2,7 @@
 
 import asyncio
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -29,6 +30,8 @@ from corfu.messages import (
     UnfinishedTask,
 )
 from corfu.sequencer.first_services import write_first_services
+from corfu.sequencer.handlers.requests import RejectedError
+from corfu.sequencer.handlers.services import ServiceHandler
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.services import ServiceId
 from corfu.tools.backup import schedule
@@ -525,6 +528,25 @@ async def test_mirror_reports_its_source_and_is_expected_until_its_promotion(eas
     (status,) = await MirrorMonitor(log).poll()
     assert 100 <= status.as_json()["last_lag_s"] <= 131
     assert "after it last caught up" in status.progress
+
+
+@two_clusters
+async def test_mirror_whose_heartbeats_are_refused_can_be_removed(east, west):
+    await (await east.log()).stream("a").append(b"copied")
+    async with running(east, west, SPEC):
+        await asyncio.sleep(5)
+    await asyncio.sleep(1)
+    log = await west.log()
+    with pytest.raises(CommandError, match="corfu mirror promote east"):
+        await check_removable(log, ServiceKind.MIRROR, "east")
+    with patch.object(ServiceHandler, "_authorized", side_effect=RejectedError("another key")):
+        mirroring = asyncio.create_task((await opened(east, west, SPEC)).run())
+        await asyncio.sleep(60)
+        await check_removable(log, ServiceKind.MIRROR, "east")
+        await remove_service(log, ServiceKind.MIRROR, "east")
+    await asyncio.sleep(5)
+    assert (await names(west), await problems(west)) == (["east"], [])
+    mirroring.cancel()
 
 
 @two_clusters

@@ -9,13 +9,13 @@ from corfu.client.log_client import LogClient
 from corfu.cluster.addresses import parse_address
 from corfu.health.services import service_json, state_text
 from corfu.keys import Role
-from corfu.messages import ServiceKind
+from corfu.messages import REPORT_VALID_S, ServiceKind
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import require_role
 from corfu.tools.cli.common.tables import name_cell, plain_table, table_console
 from corfu.tools.mirror.state import checked_mirror_name
-from corfu.tools.mirror.status import mirror_states
+from corfu.tools.mirror.status import MirrorMonitor
 
 _KINDS = {each.label: each for each in ServiceKind}
 
@@ -90,11 +90,6 @@ def remove(kind: str, name: str, opts: CommonOptions) -> None:
     require_role(Role.ADMIN, "removing a service")
 
     async def work(log: LogClient) -> None:
-        listed = [(each.report.kind.label, each.report.name) for each in await read_services(log)]
-        if (kind, name) not in listed:
-            raise CommandError(
-                f"there is no service {kind} {name}: see corfu service list", Status.NO
-            )
         await check_removable(log, _KINDS[kind], name)
         await remove_service(log, _KINDS[kind], name)
 
@@ -103,10 +98,17 @@ def remove(kind: str, name: str, opts: CommonOptions) -> None:
 
 
 async def check_removable(log: LogClient, kind: ServiceKind, name: str) -> None:
-    """Raise CommandError if the status would report a service even after its removal."""
+    """Raise CommandError if a service is unknown, or would be reported even after its removal."""
+    services = {(each.report.kind, each.report.name): each for each in await read_services(log)}
+    if (service := services.get((kind, name))) is None:
+        text = f"there is no service {kind.label} {name}: see corfu service list"
+        raise CommandError(text, Status.NO)
     if kind is ServiceKind.MIRROR:
-        state = (await mirror_states(log)).get(name)
-        if state is not None and state.promoted_at is None:
+        mirror = next((e for e in await MirrorMonitor(log).poll() if e.name == name), None)
+        if mirror is None or mirror.phase == "promoted":
+            return
+        # One that has caught up since its last heartbeat runs with another key, which needs a row.
+        if mirror.lag_s is None or mirror.lag_s + REPORT_VALID_S > service.silent_s:
             text = f"mirror {name} has copies here: end it with corfu mirror promote {name}"
             raise CommandError(text, Status.NO)
     elif kind is ServiceKind.ARCHIVER:

@@ -79,13 +79,17 @@ def remove_services(rolling: RollingRestart, stopped: Sequence[Server]) -> None:
 
 def _remove(rolling: RollingRestart, services: Sequence[Server]) -> None:
     for row in rolling.query(list[ListedService], "service", "list"):
-        if row.kind == "mirror" and row.state != "not_started":
-            # It continues on another machine, or is reported until its promotion.
-            continue
         own = [each for each in services if _KINDS[each.role].label == row.kind]
         has_ended = row.state not in ("running", "scheduled")
         is_named = (re.fullmatch(e, row.name) if e else has_ended for e in map(_name_pattern, own))
-        if any(is_named) or any(each.name == row.name for each in own):
+        if not (any(is_named) or any(each.name == row.name for each in own)):
+            continue
+        if row.kind == "mirror" and row.state != "not_started":
+            rolling.report(
+                f"warning: unless the mirror {row.name} runs on another machine, the cluster is "
+                f"degraded until you run corfu mirror promote {row.name}"
+            )
+        else:
             _change(rolling, "remove", row.kind, row.name)
 
 

@@ -215,6 +215,7 @@ class Site:
         self.interrupts = False
         self.compose_version = "2.30.0"
         self.time = 0
+        self.messages = ""
         for module in (platform_machines, platform_kubernetes):
             monkeypatch.setattr(module, "run_program", self._run)
         for module in (apply, restart):
@@ -250,7 +251,9 @@ class Site:
             "--ssh=fake-ssh",
             "-ojson",
         )
-        return CliRunner().invoke(deploy, [*argv, *options])
+        result = CliRunner().invoke(deploy, [*argv, *options])
+        self.messages += result.stderr
+        return result
 
     def attempt(self, text, *options):
         (self.root / "shop.toml").write_text(text)

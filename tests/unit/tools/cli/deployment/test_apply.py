@@ -117,7 +117,7 @@ def test_cluster_no_longer_expects_the_services_that_were_taken_away(start, how)
     assert {key for key in services if services[key] != "running"} == others.keys()
     assert (len(services), services["backup", "s3://bucket/new"]) == (7, "running")
     site.apply(three())
-    # A mirror is expected until its promotion.
+    assert "until you run corfu mirror promote east\n" in site.messages
     assert services == others | {("mirror", "east"): "stopped"}
 
 
