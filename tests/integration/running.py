@@ -193,6 +193,16 @@ def healthy_status(cluster: Target, seconds: float = DEADLINE_S) -> Any:
     return json.loads(eventually(status, lambda done: done.returncode == 0, seconds).stdout)
 
 
+@contextlib.contextmanager
+def frozen(pid: int) -> Iterator[None]:
+    """Stop a process with SIGSTOP while the block runs."""
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
 def wait_until_gone(pids: list[int]) -> None:
     """Wait until none of the processes runs; fails after the deadline."""
     eventually(lambda: [pid for pid in pids if alive(pid)], lambda left: not left)

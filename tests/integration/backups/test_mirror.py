@@ -4,13 +4,21 @@ import json
 import re
 import shlex
 import subprocess
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 import corfu
 from corfu.refusals import MirrorCopyError
-from tests.integration.running import DEADLINE_S, background, command, json_of, small_cluster
+from tests.integration.running import (
+    DEADLINE_S,
+    background,
+    command,
+    frozen,
+    json_of,
+    small_cluster,
+)
 from tests.integration.running import corfu as run_corfu
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
@@ -40,6 +48,24 @@ def test_mirror_is_promoted_after_its_source_has_stopped(tmp_path):
         with copy.group("east.seller", streams=["east.carts"]) as member:
             assert next(iter(member)).data == b"3"
         assert run_corfu("mirror", "promote", "north", cluster=west.cluster).returncode == 2
+
+
+def test_mirror_waits_at_its_start_for_each_cluster(tmp_path):
+    with small_cluster(tmp_path / "west") as west, small_cluster(tmp_path / "east") as east:
+        with corfu.sync.connect(east.cluster) as log:
+            log.stream("carts").append(b"1")
+        options = "--from", east.cluster, "--streams", "carts", "--timeout", "2"
+        argv = command("mirror", "start", "east", *options, "--cluster", west.cluster)
+        with ExitStack() as source, ExitStack() as target:
+            for stack, cluster in ((source, east), (target, west)):
+                (replica,) = (e["pid"] for e in cluster.processes if e["role"] == "sequencer")
+                stack.enter_context(frozen(replica))
+            with background(argv, stderr=subprocess.PIPE) as mirror:
+                assert b"waits for this cluster" in mirror.stderr.readline()
+                target.close()
+                assert any(b"waits for its source" in line for line in mirror.stderr)
+                source.close()
+                assert any(b"caught up; following" in line for line in mirror.stderr)
 
 
 def runbook_steps():

@@ -25,6 +25,7 @@ from tests.integration.consoles import MARKUP, console, get, shows
 from tests.integration.running import (
     DEADLINE_S,
     Dev,
+    attempt,
     command,
     complaint,
     corfu,
@@ -126,13 +127,13 @@ async def test_page_shows_chains_and_records_in_a_browser(tmp_path: Path) -> Non
 async def test_page_shows_a_unit_that_dies(tmp_path: Path) -> None:
     async with (
         local_cluster(
-            tmp_path / "log", sequencers=1, chains=1, replicas=2, failover=True
+            tmp_path / "log", sequencers=1, chains=1, replicas=3, failover=True
         ) as cluster,
         console(cluster.cluster) as url,
         browser(tmp_path / "profile") as page,
     ):
         await page.open(url)
-        await page.until("document.querySelectorAll('.unit').length == 2")
+        await page.until("document.querySelectorAll('.unit').length == 3")
         await cluster.process("storage", 2).kill()
         await page.until("/unit 2 (does not answer|silent|down|left)/.test(chains.textContent)")
         await page.until("health.textContent == 'degraded'")
@@ -140,6 +141,11 @@ async def test_page_shows_a_unit_that_dies(tmp_path: Path) -> None:
         await page.until("chains.querySelector('.away').textContent.startsWith('unit 2 left')")
         # The layouts tell of it, too.
         await page.until("document.querySelector('#history').textContent.includes('unit 2 left')")
+        # One unit is below the minimum of two copies.
+        await cluster.process("storage", 3).kill()
+        await shows(page, "#health", ["outage"])
+        done = await attempt(cluster, "status")
+        assert (done.returncode, b"\noutage: " in done.stdout) == (1, True)
 
 
 @pytest.mark.parametrize("has_served", [False, True])

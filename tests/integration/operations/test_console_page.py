@@ -2,9 +2,7 @@
 
 import asyncio
 import os
-import signal
 import time
-from contextlib import contextmanager
 
 import pytest
 from confluent_kafka import Producer
@@ -30,7 +28,15 @@ from tests.integration.gateways import (
     pulsar_client,
     without_the_users_aws_settings,  # noqa: F401
 )
-from tests.integration.running import DEADLINE_S, background, command, run, small_cluster, until
+from tests.integration.running import (
+    DEADLINE_S,
+    background,
+    command,
+    frozen,
+    run,
+    small_cluster,
+    until,
+)
 
 pytestmark = [
     pytest.mark.processes,
@@ -45,15 +51,6 @@ PHONE_WIDTH = 360
 async def page(tmp_path):
     async with browser(tmp_path / "profile") as opened:
         yield opened
-
-
-@contextmanager
-def frozen(pid):
-    os.kill(pid, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        os.kill(pid, signal.SIGCONT)
 
 
 async def check_fits_a_phone(page):

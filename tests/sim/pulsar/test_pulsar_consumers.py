@@ -5,6 +5,7 @@ import zlib
 
 import pytest
 
+from corfu.admin.services import read_services
 from corfu.errors import ConflictError
 from corfu.formats.due_times import due_header
 from corfu.formats.large import BASIC_RECORDS_MAX
@@ -18,6 +19,8 @@ from corfu.gateway.pulsar.protocol.wire import Command, SingleMessageMetadata, S
 from corfu.gateway.pulsar.topics import batch_cache, batches
 from corfu.gateway.pulsar.topics.entries import rows_bytes
 from corfu.gateway.pulsar.topics.key_shared import HASHES, key_hash
+from corfu.health.problems import ProblemCode
+from corfu.health.services import service_problems
 from corfu.queues import state as queue_state
 from corfu.queues.rows import load_queues
 from tests.sim.harness import calls_of
@@ -422,14 +425,20 @@ async def test_failed_read_is_repeated_without_a_loss(gateway, monkeypatch, capl
     def fail(*_):
         raise ConflictError("unreadable")
 
+    log = await gateway.scenario.log()
     await gateway.send(b"a")
     with monkeypatch.context() as patch:
         patch.setattr(batches.BatchDecoder, "decode", fail)
         consumer = await gateway.subscribe()
-        await asyncio.sleep(3)
+        await asyncio.sleep(35)
         assert (await consumer.data(), caplog.text.count("cannot read")) == (b"", 1)
+        (problem,) = service_problems(await read_services(log), {})
+        assert problem.code is ProblemCode.SERVICE_STALLED
+        assert "subscription 's' cannot read" in problem.text
     await asyncio.sleep(1)
     assert await consumer.data() == b"a"
+    await asyncio.sleep(20)
+    assert not list(service_problems(await read_services(log), {}))
 
 
 @pytest.mark.more
