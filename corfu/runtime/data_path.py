@@ -60,6 +60,9 @@ class DataPath:
 
     def run(self, handler: FastPathHandler | None) -> None:
         """Let the thread run the active handler, if there is one and the traffic suits it."""
+        if self._sock.fileno() < 0:
+            # The callback that is ending has stopped the server.
+            return
         if self.thread.is_running:
             if handler is self._handler:
                 return

@@ -25,10 +25,10 @@ impl Clock {
     }
 }
 
-/// Returns the time as uvloop does: that of the monotonic clock, in whole milliseconds.
+/// Returns the time of the event loop's clock. Unlike uvloop it does not round down, because no
+/// grant may be dated before its request (rule `follow-starts-at-call`).
 pub fn loop_time() -> f64 {
-    let time = Clock(libc::CLOCK_MONOTONIC).__call__().expect("the monotonic clock exists");
-    (time * 1000.0).floor() / 1000.0
+    Clock(libc::CLOCK_MONOTONIC).__call__().expect("the monotonic clock exists")
 }
 
 /// Returns the time of a `Clock`, or of any other callable that returns seconds.

@@ -266,6 +266,9 @@ impl FastPathHandler for Unit {
         memory.share_with_thread(pause);
         tentative.share_with_thread(pause);
         streams.share_with_thread(pause);
+        if let Some(postings) = streams.with(|streams| streams.postings.clone()) {
+            postings.share_with_thread(pause);
+        }
         reducer.share_with_thread(pause);
         self.confirmations.share_with_thread(pause);
         self.early_notices.share_with_thread(pause);
