@@ -178,7 +178,8 @@ class Handshaker:
             self._handle_events(now)
         if datagrams:
             self._outgoing += datagram_cipher.encrypt(datagrams, now)
-        while datagram_cipher.has_events:
+        # Encryption raises events too. A loop might never end, since a data-path thread adds more.
+        if datagram_cipher.has_events:
             self._handle_events(now)
         outgoing_now, self._outgoing = self._outgoing, []
         return outgoing_now

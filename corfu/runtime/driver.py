@@ -1147,8 +1147,9 @@ class Driver:
         if datagrams or direct:
             self._datagrams.send(datagrams)
         if self.handshaker is not None and self.handshaker.cipher.has_events:
-            # Handle the cipher events raised while the direct socket was encrypting.
-            self._send_with_fast_path([])
+            # Handle the cipher events raised while the direct socket was encrypting. A data-path
+            # thread may add more at any time, and signals those itself.
+            self._datagrams.send(self.handshaker.outgoing([], self._loop.time()))
 
     def _on_transfer_deadline(self, due: float) -> None:
         if not self._stopped:

@@ -1,4 +1,4 @@
-"""The data-path thread of a unit with a real socket and disk, in the test's own event loop.
+"""The data-path thread of a server with a real socket and disk, in the test's own event loop.
 
 A blocking receive blocks that loop too, so only the thread can reply to it.
 """
@@ -13,13 +13,16 @@ import time
 import pytest
 from msgspec.structs import replace
 
+from corfu.codec import encode, encode_whole
 from corfu.fastpath import native
+from corfu.keys import ClusterKey, Role
 from corfu.link import Link
-from corfu.messages import Ping, Probed, Sealed, Written, WrongEpoch
+from corfu.messages import GetToken, Ping, Probed, Sealed, Written, WrongEpoch
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.disk_worker import ThreadDiskWorker
-from corfu.runtime.endpoint import client_driver
+from corfu.runtime.endpoint import client_driver, fast_path_endpoint, open_endpoint
 from corfu.runtime.udp import bind_udp
+from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.process import UnitProcess, format_unit
 from corfu.storage_units.settings import UnitSettings
 from corfu.types import Address, Incarnation, SyncMode, UnitId
@@ -173,6 +176,14 @@ async def test_any_use_of_the_state_pauses_the_thread_until_the_callback_ends(op
 
 
 @pytest.mark.rule("one-owner-at-a-time")
+async def test_use_of_the_stream_index_buffer_pauses_the_thread(opened):
+    async with opened as unit:
+        await unit.start_thread()
+        unit.process.core.stream_index.buffer.count(0, unit.client.sent)
+        assert not unit.thread.is_running
+
+
+@pytest.mark.rule("one-owner-at-a-time")
 async def test_seal_among_writes_reports_exactly_the_acknowledged_ones(opened):
     async with opened as unit:
         await unit.start_thread()
@@ -231,6 +242,16 @@ async def test_probe_that_waits_for_a_commit_of_the_thread_is_answered(opened):
             assert isinstance(probing.result(), Probed)
 
 
+async def test_timer_that_stops_the_server_does_not_watch_its_closed_socket(opened, monkeypatch):
+    async with opened as unit:
+        await unit.start_thread()
+        monkeypatch.setattr(type(unit.process.core), "deadline", 0.0)
+        monkeypatch.setattr(unit.process.core, "tick", lambda _: unit.process.kill() or [])
+        monkeypatch.setattr(unit.process.core, "active_handler", lambda: None)
+        unit.process.driver._timer_fired()
+        assert not unit.thread.is_running
+
+
 async def test_idle_thread_returns_the_socket_to_the_event_loop(opened):
     async with opened as unit:
         await unit.start_thread()
@@ -241,3 +262,109 @@ async def test_idle_thread_returns_the_socket_to_the_event_loop(opened):
         unit.client.send()
         await unit.client.wait()
         assert not unit.thread.is_running
+
+
+def as_bytes(message):
+    return encode_whole(encode(message), CLUSTER)
+
+
+class Leader:
+    """A leader's Rust handler on a data-path thread, without a driver."""
+
+    def __init__(self, own, client):
+        rust, self._client = native(), client
+        self.times = rust.GrantTimes()
+        grants = rust.Grants(1, 0, 1 << 20, SequencerSettings(), rust.WriteReports(), self.times)
+        self.endpoint = fast_path_endpoint(rust, CLUSTER, SETTINGS.link)
+        self.endpoint.handler = self._handler = grants.handler()
+        self.endpoint.clock = time.monotonic
+        wrapper = rust.Socket(own.fileno(), False, False)
+        self.thread = rust.DataPathThread(wrapper, self.endpoint, None, lambda: None)
+
+    def start_thread(self):
+        self.thread.pause()
+        while not self.thread.resume(self._handler):
+            self.endpoint.receive(self._token_request(), LEADER)
+            self.endpoint.process(time.monotonic(), lambda *_: pytest.fail("declined"))
+            self.endpoint.outgoing()
+
+    def deliver(self, datagram=None):
+        """Send a datagram, by default a token request. Return False if the thread has stopped."""
+        received = self.endpoint.counts()[0]
+        self._client.send(datagram or self._token_request())
+        while self.endpoint.counts()[0] == received and self.thread.is_running:
+            os.sched_yield()
+        return self.thread.is_running
+
+    def _token_request(self):
+        return as_bytes(GetToken(request(), 1, 1, 0, 0, 0, 0))
+
+
+@pytest.fixture
+def leader():
+    with (
+        socket.socket(type=socket.SOCK_DGRAM) as own,
+        socket.socket(type=socket.SOCK_DGRAM) as client,
+    ):
+        own.bind(("127.0.0.1", 0))
+        own.setblocking(False)
+        client.connect(own.getsockname())
+        with contextlib.closing((leader := Leader(own, client)).thread):
+            yield leader
+
+
+@pytest.mark.rule("follow-starts-at-call")
+def test_thread_dates_no_grant_before_its_request(leader):
+    lags_s = []
+    while len(lags_s) < 200:
+        leader.start_thread()
+        sent_at = time.monotonic()
+        if leader.deliver():
+            lags_s.append(leader.times.past_tails()[-1][0] - sent_at)
+    assert min(lags_s) >= 0
+
+
+def test_flood_of_control_messages_does_not_keep_python_from_its_timers(leader):
+    ping, handled = as_bytes(Ping(request(), UnitId(2))), []
+
+    def handle(frames, *_):
+        handled.append(frames)
+        return len(handled) < 10 and leader.deliver(ping)
+
+    while not leader.thread.is_running:
+        leader.start_thread()
+        handled.clear()
+        leader.deliver(ping)
+        leader.endpoint.process(time.monotonic(), handle)
+    assert handled == [ping]
+
+
+class FloodedCipher:
+    """A cipher to which another thread adds an event whenever Python has taken them."""
+
+    has_events = True
+    rounds = 0
+
+    def take_events(self):
+        self.rounds += 1
+        assert self.rounds < 100
+        return []
+
+
+async def test_flood_of_cipher_events_does_not_keep_a_flush_from_ending():
+    driver = open_endpoint(
+        await bind_udp("127.0.0.1", 0, native=native()),
+        cluster=CLUSTER,
+        settings=SETTINGS.link,
+        rng=random.Random(1),
+        entropy=os.urandom,
+        loop=asyncio.get_running_loop(),
+        native=native(),
+        key=ClusterKey.new(CLUSTER, os.urandom).key(Role.SERVER),
+    )
+    cipher = FloodedCipher()
+    with contextlib.ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
+        stack.callback(driver.stop)
+        patch.setattr(driver.handshaker, "cipher", cipher)
+        driver.flush()
+    assert 0 < cipher.rounds < 10

@@ -23,6 +23,9 @@ pub struct Ownership<T> {
     is_with_event_loop: AtomicBool,
     /// Locked during each step. It is None once closed.
     resources: Mutex<Option<T>>,
+    /// Held by the thread whose step is next. Locks are not fair, so the data-path thread could
+    /// otherwise keep the disk thread from completing a commit for as long as requests arrive.
+    next_step: Mutex<()>,
     given: Condvar,
 }
 
@@ -32,6 +35,7 @@ impl<T> Ownership<T> {
         Self {
             is_with_event_loop: AtomicBool::new(true),
             resources: Mutex::new(Some(resources)),
+            next_step: Mutex::new(()),
             given: Condvar::new(),
         }
     }
@@ -80,7 +84,9 @@ impl<T> Ownership<T> {
 
     /// Runs a step and returns its result, or returns None if the event loop is the owner.
     pub fn step(&self, step: impl FnOnce(&mut T) -> Owner) -> Option<Owner> {
+        let next_step = self.next_step.lock().unwrap_or_else(PoisonError::into_inner);
         let mut resources = self.lock();
+        drop(next_step);
         let next = step(resources.as_mut().filter(|_| self.owner() == Owner::Threads)?);
         if next == Owner::EventLoop {
             self.is_with_event_loop.store(true, SeqCst);

@@ -240,13 +240,18 @@ impl Endpoint {
             None => Ok(true),
         };
         let mut handler = Self::handler(slf)?;
+        // A running thread signals later messages again. Handling them now could starve the timers.
+        let mut declined_left = slf.borrow().locked().declined.len();
         loop {
             if touched {
                 handler = Self::handler(slf)?;
             }
             let is_owner = slf.borrow().is_owner();
-            let mut unhandled = slf.borrow().locked().declined.pop_front();
+            let is_due = is_owner || declined_left > 0;
+            let mut unhandled =
+                if is_due { slf.borrow().locked().declined.pop_front() } else { None };
             if unhandled.is_some() {
+                declined_left = declined_left.saturating_sub(1);
                 // It may have arrived during this call.
                 now.set(slf.borrow().now(py)?);
             } else if is_owner {
