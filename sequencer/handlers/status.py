@@ -108,7 +108,9 @@ def _gone(state: ReplicaState, directory: Directory) -> tuple[UnitId, ...]:
     known = {unit.id for unit in (*state.active.units, *state.registered)}
     last = {gone.unit: gone.incarnation for gone in state.left}
     existing = {id_ for id_, _ in last.items() - wiped_units(directory)}
-    return tuple(sorted(existing - known)[:GONE_SHOWN_MAX])
+    # Only those that are not drained are problems, so the limit must not hide them.
+    shown = sorted(existing - known, key=lambda id_: (id_ in state.drained, id_))[:GONE_SHOWN_MAX]
+    return tuple(sorted(shown))
 
 
 def _leader_heard_ms(paxos: PaxosNode, now: float) -> int:

@@ -1,6 +1,7 @@
 """Servers that an operator removes after the cluster has dropped them get no data again."""
 
 import asyncio
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -80,6 +81,20 @@ async def test_replaced_unit_is_reported_after_the_history_has_lost_its_departur
     assert (await set_goal(log.directory._cluster, new_goal(GoalKind.DRAIN_UNIT, 2), 5)).accepted
     await asyncio.sleep(2)
     assert (await status_json(world))["healthy"]
+
+
+@cluster_test(replicas=1, units_per_chain=2, spares=2)
+async def test_drained_units_do_not_crowd_a_failed_one_out_of_the_status(world):
+    log = await world.log()
+    await log.append(b"x")
+    for unit in world.units[:2]:
+        unit.kill()
+        await asyncio.sleep(20)
+    assert (await set_goal(log.directory._cluster, new_goal(GoalKind.DRAIN_UNIT, 1), 5)).accepted
+    await asyncio.sleep(2)
+    with patch("corfu.sequencer.handlers.status.GONE_SHOWN_MAX", 1):
+        (problem,) = (await status_json(world))["problems"]
+    assert problem.endswith("corfu unit drain 2")
 
 
 @cluster_test(replicas=1, units_per_chain=2, spares=1)
