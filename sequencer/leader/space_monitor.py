@@ -183,7 +183,10 @@ class SpaceMonitor:
                 await self._estimate(known)
                 outdated = filter(self._is_outdated, known_units(context.state))
                 await asyncio.gather(*map(self._refresh, outdated))
-                context.core.set_full_chain(self._chain_without_reserve())
+                context.core.set_full_chain(full_chain := self._chain_without_reserve())
+                if full_chain is not None:
+                    # The data-path thread grants tokens until the next flush.
+                    context.driver.run(())
                 is_filling = any(2 * space.room < space.capacity for space in known.values())
                 pause_s = context.settings.probe_s if is_filling else _IDLE_S
                 await context.driver.sleep_coalesced(pause_s)
