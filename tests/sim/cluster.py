@@ -18,6 +18,7 @@ from corfu.messages import (
     DirectoryIs,
     GetDirectory,
     GetServer,
+    GetToken,
 )
 from corfu.ports import UnansweredError
 from corfu.sequencer.handlers import features
@@ -46,6 +47,17 @@ def report_version(host, version):
         core.requests.send(sender, DirectoryIs(message.request, *fields))
 
     core._handlers[GetDirectory] = reply
+
+
+def leave_hole(world, log):
+    """Take a token that is never written, and return its offset."""
+    (leader,) = world.leaders()
+    core = leader.process.core
+    hole = core.tail
+    request = GetToken(log.endpoint.new_request(), core.state.active.epoch, 1, 0, 0, 0, 0)
+    core.handle(request, world.client_addresses[0], leader.clock)
+    assert core.tail == hole + 1
+    return hole
 
 
 class ClusterScenario(World):

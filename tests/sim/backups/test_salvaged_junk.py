@@ -4,13 +4,12 @@ import asyncio
 
 import pytest
 
-from corfu.messages import GetToken
 from corfu.sequencer.leader.trim import OffsetCloser
 from corfu.storage_units.storage.identity import read_identity
 from corfu.storage_units.storage.offline import OfflineStore
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from corfu.tools.recovery.unit_folders import UnitFolders
-from tests.sim.cluster import cluster_test
+from tests.sim.cluster import cluster_test, leave_hole
 
 pytestmark = [pytest.mark.more, pytest.mark.rule("junk-needs-proof")]
 
@@ -35,16 +34,6 @@ def salvaged(world):
     rows = list(folders.rows(folders.offsets.start))
     lost = {at for row in rows if row.entry is None for at in range(*row.offsets)}
     return folders, {row.offset for row in rows} - lost, lost
-
-
-def leave_hole(world, log):
-    """Take a token that is never written, and return its offset."""
-    core = world.leader.process.core
-    hole = core.tail
-    request = GetToken(log.endpoint.new_request(), core.state.active.epoch, 1, 0, 0, 0, 0)
-    core.handle(request, world.client_addresses[0], world.leader.clock)
-    assert core.tail == hole + 1
-    return hole
 
 
 @pytest.mark.parametrize("has_later_epoch", [False, True])

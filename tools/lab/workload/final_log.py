@@ -59,11 +59,9 @@ async def read_final_log(log: Log, start: Offset = _BEGIN) -> FinalLog:
         break
     lost_offsets = {offset for start, end in lost for offset in range(start, end)}
     scanned = Range(max(start, trim_mark), tail)
-    # The layout forgets a skipped range once the units have evicted it.
-    used = sorted({scanned.start - 1, *entries, *lost_offsets, tail})
-    gaps = [Range(Offset(a + 1), Offset(b)) for a, b in pairwise(used) if b - a > SKIPPED_MIN]
+    used = sorted({*entries, *lost_offsets})
     unskipped = log.internals.backend.unskipped(*scanned)
-    parts = [part for each in unskipped for part in without_ranges(each, gaps)]
+    parts = [part for each in unskipped for part in _without_evicted_skips(each, used)]
     junk = frozenset(
         offset
         for part in parts
@@ -79,6 +77,18 @@ async def read_final_log(log: Log, start: Offset = _BEGIN) -> FinalLog:
         start=start,
         skipped=tuple(without_ranges(scanned, parts)),
     )
+
+
+def _without_evicted_skips(offsets: Range, used: list[int]) -> list[Range]:
+    """Return the parts of a range that remain without its long gaps between `used` offsets.
+
+    The layout forgets a skipped range once the units have evicted all of it. Such a gap contains
+    that range, and the junk before and after it.
+    """
+    inside = (offset for offset in used if offsets.start <= offset < offsets.end)
+    bounds = pairwise((offsets.start - 1, *inside, offsets.end))
+    gaps = [Range(Offset(a + 1), Offset(b)) for a, b in bounds if b - a > SKIPPED_MIN]
+    return without_ranges(offsets, gaps)
 
 
 async def _scan(
@@ -123,15 +133,17 @@ async def compare_units(driver: Driver, layout: Layout, final: FinalLog) -> None
         FinalLogError: A unit differs or does not answer, or an entry's predecessor is junk.
     """
     lost = {offset for start, end in final.lost for offset in range(start, end)}
+    # `final.skipped` may include junk that the units store, so omit only the layout's ranges.
+    parts = layout.unskipped(Offset(final.trimmed_below), Offset(final.tail))
     for unit in layout.units:
-        stored = await _inspect(driver, unit.address, final)
+        stored = await _inspect(driver, unit.address, parts)
         for segment in (each for each in layout.segments if not each.is_skipped):
             end = final.tail if segment.end is None else min(segment.end, final.tail)
             for offset in range(max(segment.start, final.trimmed_below), end):
                 if offset in lost or unit.id not in segment.chain_of(Offset(offset)):
                     continue
                 state = stored[offset].state if offset in stored else State.EMPTY
-                wanted = State.JUNK if offset in final.junk else State.DATA
+                wanted = State.JUNK if final.is_junk(offset) else State.DATA
                 if state is not wanted:
                     raise FinalLogError(
                         f"unit {unit.id} has {state.name} at {offset}, not {wanted.name}"
@@ -142,16 +154,19 @@ async def compare_units(driver: Driver, layout: Layout, final: FinalLog) -> None
 
 def _check_predecessor(entry: InspectedOffset, final: FinalLog) -> None:
     """Check rule `stored-after-predecessor`."""
-    if (predecessor := predecessor_of(entry.entry_id, entry.offset)) in final.junk:
+    predecessor = predecessor_of(entry.entry_id, entry.offset)
+    if predecessor is not None and final.is_junk(predecessor):
         raise FinalLogError(f"the predecessor {predecessor} of the entry at {entry.offset} is junk")
 
 
-async def _inspect(driver: Driver, address: Address, final: FinalLog) -> dict[int, InspectedOffset]:
+async def _inspect(
+    driver: Driver, address: Address, parts: list[Range]
+) -> dict[int, InspectedOffset]:
     stored: dict[int, InspectedOffset] = {}
-    for part in final.unskipped(final.trimmed_below):
+    for part in parts:
         at = part.start
-        while at < part.stop:
-            end = Offset(min(at + INSPECTED_OFFSETS, part.stop))
+        while at < part.end:
+            end = Offset(min(at + INSPECTED_OFFSETS, part.end))
             reply = await _inspect_part(driver, address, Offset(at), end)
             stored |= {each.offset: each for each in reply.offsets if not each.tentative}
             at = reply.end
