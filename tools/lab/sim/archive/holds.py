@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, LostError, TrimmedError, UnavailableError, UsageError
-from corfu.places import LATEST
+from corfu.places import EARLIEST, LATEST
 from corfu.stream_records import StreamRecord
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.fault.client_processes import open_log, start_task
@@ -195,7 +195,10 @@ class HoldWorkload:
             await self._subscription.receive(left)
             return
         self._count += 1
-        async with log.group(f"held-{self._count}", streams=[stream.name]) as member:
+        # Retention may delete what the mirror has released while the group reads it, which raises
+        # TrimmedError by rule `skip-by-stream`. The other streams hold all their records.
+        start = min(stream.records) if stream is self._mirrored else EARLIEST
+        async with log.group(f"held-{self._count}", streams=[stream.name], start=start) as member:
             async for record in member:
                 left.discard(record.data or b"")
                 if record.position >= max(stream.records):
