@@ -1009,11 +1009,13 @@ class ReplicaCore:
 
     def _reserve(self, now: float) -> None:
         handler = self._token_handler
-        if handler is None or not self.state.active.open_segment.chains:
+        if handler is None:
             return
         with self._concurrently:
             is_due = handler.window_wanted(now) is not None
-        if not is_due or (until := handler.reserve(now)) is None:
+        if not (is_due and self.state.active.open_segment.chains):
+            return
+        if (until := handler.reserve(now)) is None:
             return
         epoch, ballot = handler.epoch, self._paxos.ballot
 

@@ -140,7 +140,8 @@ class Sender:
 
     def send(self, to: Address, wire: Encoded, now: float) -> None:
         """Send a message once; see `Link.send`."""
-        frames = [] if self._is_transfer(to, wire) else self._outbox.burst(to, wire)
+        large = wire.size > SMALL_BUFFER_BURST_BYTES_MAX and self._is_transfer(to, wire)
+        frames = [] if large else self._outbox.burst(to, wire)
         if len(frames) == 1:
             self._outbox.put_burst(to, wire, frames)
             return
@@ -174,7 +175,7 @@ class Sender:
         park_s = message.wait_ms / 1000 if isinstance(message, Read) else 0.0
         peer = self.peer(to, now)
         peer.is_server = True
-        large = self._is_transfer(to, wire)
+        large = wire.size > SMALL_BUFFER_BURST_BYTES_MAX and self._is_transfer(to, wire)
         if type(message) is Write:
             peer.has_long_writes = large
         frames = [] if large else self._outbox.burst(to, wire)
@@ -446,12 +447,10 @@ class Sender:
     # Transfers.
 
     def _is_transfer(self, to: Address, wire: Encoded) -> bool:
-        """Return True if a message is too long for a burst to this peer.
+        """Return True if a message that is not small is too long for a burst to this peer.
 
         A reader requests only the replies that it has room for, and reads have their own window.
         """
-        if wire.size <= SMALL_BUFFER_BURST_BYTES_MAX:
-            return False
         has_own_limit = wire.kind in REPLY_KINDS or wire.kind in _WINDOWED_KINDS
         is_buffer_small = self.receive_buffers.small_size(to) is not None
         return wire.size > BURST_BYTES_MAX or (is_buffer_small and not has_own_limit)

@@ -213,7 +213,8 @@ class Committer:
             self._finish()
         elif self._mark_timer is None and (journal.mark_wanted or journal.committing):
             self._schedule_mark()
-        self._allocate_spare_if_wanted()
+        if not (self._finishing or self._spare_wait) and (spare := journal.spare_wanted()):
+            self._allocate_spare(spare)
 
     def follow(self, await_commits: Callable[[int], None]) -> None:
         """Release the sends that are durable. Replaces `work` while a data-path thread commits.
@@ -221,15 +222,17 @@ class Committer:
         Args:
             await_commits: Arranges another call once that many commits are done.
         """
+        journal = self._journal
         with self.concurrently:
             while self._deferred:
                 needed = self._deferred[0][0]
                 # First, or a commit could end unnoticed between the check and this call.
                 await_commits(needed)
-                if self._journal.commits_done < needed:
+                if journal.commits_done < needed:
                     break
                 self._release_durable()
-        self._allocate_spare_if_wanted()
+        if not (self._finishing or self._spare_wait) and (spare := journal.spare_wanted()):
+            self._allocate_spare(spare)
 
     def on_fast_path_commit(self) -> None:
         """Resume after a commit that the fast path's thread has executed."""
@@ -313,11 +316,7 @@ class Committer:
             self._run(operations)
         self.finished = not self._busy
 
-    def _allocate_spare_if_wanted(self) -> None:
-        if self._finishing or self._spare_wait:
-            return
-        if (operations := self._journal.spare_wanted()) is None:
-            return
+    def _allocate_spare(self, operations: tuple[DiskOperation, ...]) -> None:
         self._spare_wait = True
 
         def done(error: OSError | None) -> None:

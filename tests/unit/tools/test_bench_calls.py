@@ -10,7 +10,7 @@ from corfu.cluster.addresses import is_loopback
 from corfu.tools.lab.bench.commands.calls import count_calls
 from corfu.types import Address, SyncMode
 
-APPENDS = 100
+APPENDS = 500
 """Enough that the count does not depend on when the servers' periodic work is due."""
 CALLS_MAX = 795
 """Exceeding this means that a step was added to the path of every message."""
