@@ -1,5 +1,7 @@
 """The embedded log is the model of a cluster: the same operations must have the same outcomes."""
 
+import asyncio
+
 import pytest
 
 from corfu.client.settings import ClientSettings
@@ -11,6 +13,7 @@ from tests.sim.embedded.operations import SETTLE_S, Failure, Operation, Session,
 from tests.size import sized
 
 OPERATIONS = 60
+ARCHIVERS_REPORT_S = 3
 
 CLIENT = ClientSettings(cache_bytes=0)
 """A client's cache may keep a record that another client has deleted."""
@@ -35,6 +38,8 @@ def on_cluster(steps, seed):
             # Like an embedded log that is opened again, a new leader has no write marks.
             for replica in scenario.replicas:
                 restart_if_running(replica)
+            # Until the archivers have reported to it, idle timeouts would end reads of old records.
+            await asyncio.sleep(ARCHIVERS_REPORT_S)
             return [await scenario.log() for _ in range(2)]
 
         await scenario.archive_on(hot_s=3600, hot_bytes=1 << 30)
