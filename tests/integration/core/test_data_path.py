@@ -36,7 +36,7 @@ from tests.unit.storage_units.unit_bench import (
     write,
 )
 
-pytestmark = pytest.mark.skipif(native() is None, reason="needs the fast path")
+pytestmark = [pytest.mark.more, pytest.mark.skipif(native() is None, reason="needs the fast path")]
 
 SETTINGS = UnitSettings(journal_file_bytes=1 << 20)
 DEADLINE_S = 60
