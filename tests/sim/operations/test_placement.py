@@ -58,9 +58,11 @@ def test_unit_that_returns_moves_back_and_waits_longer_after_each_failure():
             assert await segments_after(world, 4) == [((1, 3),)]
             world.units[1].start()
             began = world.loop.now
-            while await segments_after(world, 0.1) != [((1, 2),)]:
+            while (await segments_after(world, 0.1))[-1] != ((1, 2),):
                 assert world.loop.now < began + 20
             waits.append(world.loop.now - began)
+            while await segments_after(world, 0.1) != [((1, 2),)]:
+                assert world.loop.now < began + 20
         assert waits[2] > waits[0] + 2 * DELAY_S
         assert moves(world) == 3
 

@@ -39,7 +39,8 @@ async def append_bytes(world, log, size):
 
 async def leave_free(host, size):
     host.disk.capacity_bytes = None if size is None else host.disk.used_bytes + size
-    await asyncio.sleep(3)
+    # An idle unit looks at its disk every 3 s, and the leader at the units every 2 s.
+    await asyncio.sleep(6)
 
 
 @archive_test(idle_archive=True)
