@@ -65,7 +65,7 @@ impl<T> Ownership<T> {
         self.given.notify_all();
     }
 
-    /// Takes the state for good, and ends the wait of the threads.
+    /// Takes the state permanently, and ends the wait of the threads.
     pub fn close(&self) -> Option<T> {
         self.take();
         let resources = self.lock().take();

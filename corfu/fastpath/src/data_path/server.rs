@@ -116,7 +116,7 @@ impl DataPath {
         self.awaited_commits.store(count, SeqCst);
     }
 
-    /// Takes the state for good, and ends `run`.
+    /// Takes the state permanently, and ends `run`.
     pub fn close(&self) -> io::Result<()> {
         self.ownership.close();
         ignoring_would_block((&self.loop_end).write(&[0]))
