@@ -83,8 +83,8 @@ class RestorePoint(Struct, frozen=True):
     """A state of the cluster that can be restored.
 
     Attributes:
-        time_ms: The Unix time at which `end` was the tail. It identifies the point. After a
-            wrong clock, the times of a backup are not ascending.
+        time_ms: The Unix time at which the reply with `end` had arrived. It identifies the point.
+            After a wrong clock, the times of a backup are not ascending.
         end: The tail. The directory was read just before, so no cursor is above it.
         earliest: The lowest offset to which the directory can be rewound.
         log_start: A trim had deleted the offsets below this one.
@@ -98,6 +98,8 @@ class RestorePoint(Struct, frozen=True):
         cluster_ms: The cluster clock at `time_ms`; None if it is unknown.
         requires_keys: Whether the cluster refused clients without a key; None if that is unknown.
         skipped: The ranges below `end` that earlier restores and promotions have skipped.
+        tail_wait_ms: How long before `time_ms` the tail was requested; 0 if that is unknown.
+            Entries that were acknowledged meanwhile may be on either side of `end`.
     """
 
     time_ms: int
@@ -114,6 +116,7 @@ class RestorePoint(Struct, frozen=True):
     cluster_ms: int | None = None
     requires_keys: bool | None = None
     skipped: tuple[Range, ...] = ()
+    tail_wait_ms: int = 0
 
     @property
     def time_text(self) -> str:

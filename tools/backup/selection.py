@@ -125,6 +125,9 @@ class Selector:
             stop = await self._search.first_after(point, start, time_us)
             if stop is not None:
                 return number, stop
+            if 0 < 1000 * point.time_ms - time_us <= 1000 * point.tail_wait_ms:
+                # The directory was read before that time, and the tail may have been, too.
+                continue
             next_us = await self._next_time_us(number)
             if next_us is None or next_us > min(time_us, 1000 * point.time_ms - _SKEW_US):
                 return number, None

@@ -9,6 +9,7 @@ attempts hold a lease on the archive's files.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 from itertools import chain
@@ -355,8 +356,9 @@ class BackupWriter:
         self._show_progress("reading the directory")
         before = await fetch_snapshot(self._log, timeout_s)
         self._lease.limit_to(progress_of(before.directory).number)
+        requested_ms = math.floor(self._wall() * 1000)
         end = Offset(await self._log.tail(timeout=timeout_s))
-        time_ms = point_time_ms(int(self._wall() * 1000), last)
+        time_ms = point_time_ms(math.ceil(self._wall() * 1000), last)
         cluster_ms = await fetch_cluster_ms(self._log)
         directory, trim_mark = before.directory, before.state.trim_mark
         # In the order in which a busy cluster drops them. Each commit deletes a manifest.
@@ -401,6 +403,7 @@ class BackupWriter:
             cluster_ms,
             requires_keys,
             tuple(each for each in later_state.active.skipped if each.start < end),
+            max(0, time_ms - requested_ms),
         )
         await self._check_store_is_unchanged()
         await self._commit(replace(self._index, points=(*self._index.points, point)))
