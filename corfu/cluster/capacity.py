@@ -38,7 +38,7 @@ COPY_SPACE_COUNTER = "copy_bytes_missing"
 """Counter of the leader: the space that the emptiest chain lacks for mirrors. It is never 0."""
 
 SEGMENTS_MAX = 128
-"""With this many segments in the layout, full chains stay in the open segment.
+"""With this many segments in the layout, no chain leaves the open segment for lack of space.
 
 From half as many, a chain leaves only when it is full, and returns only when it is half empty or
 all open chains are full.

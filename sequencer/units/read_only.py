@@ -51,14 +51,17 @@ def space_levels(
     segment_count = len(state.active.segments)
     # Only a segment records a chain, so the first epoch opens even a full one.
     is_first = not state.active.epoch
-    if is_first or len(chains) < 2 or not spaces or segment_count >= SEGMENTS_MAX:
+    if is_first or len(chains) < 2 or not spaces:
         return [SpaceLevel.NORMAL] * len(chains)
     levels = []
     for chain, size in zip(chains, _stored_bytes(state, spaces, chains), strict=True):
         is_open = outside.isdisjoint(chain)
         found = (_unit_level(spaces[id_], size, is_open=is_open) for id_ in chain if id_ in spaces)
         level = max(found, default=SpaceLevel.NORMAL)
-        if 2 * segment_count >= SEGMENTS_MAX and level is not SpaceLevel.FULL:
+        if segment_count >= SEGMENTS_MAX:
+            # No chain leaves any more, so one that returned without room would stop all appends.
+            level = SpaceLevel.NORMAL if is_open else level
+        elif 2 * segment_count >= SEGMENTS_MAX and level is not SpaceLevel.FULL:
             is_half_empty = all(2 * each.room > each.capacity for each in _known(spaces, chain))
             level = SpaceLevel.NORMAL if is_open or is_half_empty else SpaceLevel.LOW
         levels.append(level)

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import re
+from dataclasses import replace
 
 import pytest
 
@@ -13,6 +14,8 @@ from corfu.errors import AppendError, NotAppendedError
 from corfu.health.capacity import capacity_of, space_problems
 from corfu.health.checks import assess
 from corfu.tools.cli.cluster.chain import chain_table
+from corfu.tools.lab.sim.fault.full_chains import FullChains
+from corfu.tools.lab.sim.limits import lowered_limits
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from tests.health import status_with, texts
 from tests.sim.harness import as_test
@@ -337,3 +340,33 @@ def test_chain_that_is_full_from_the_start_is_read_only_and_not_in_maintenance()
         await world.recovered()
 
     world.play(steps)
+
+
+def segment_limit(world, count):
+    return lowered_limits(replace(world.options, limits=(f"capacity.SEGMENTS_MAX={count}",)))
+
+
+@disks(9, 9, copies=1)
+async def test_full_chain_stays_read_only_at_the_segment_limit(world):
+    world.units[0].disk.reports_full = True
+    await world.until(lambda: world.opened == ((2,),))
+    with segment_limit(world, 2):
+        await asyncio.sleep(10)
+        assert [each.chains for each in world.layout.segments] == [((1,), (2,)), ((2,),)]
+        await world.append()
+        world.units[0].disk.reports_full = False
+        await world.until(lambda: len(world.opened) == 2)
+
+
+@pytest.mark.parametrize(("limit", "full_disks"), [(1, 0), (128, 1)])
+@disks(9, 9, copies=1, full_chains=True)
+async def test_healing_frees_only_a_full_chain_that_cannot_leave(world, limit, full_disks):
+    with segment_limit(world, limit):
+        fault = FullChains(world)
+        fault.begin()
+        await fault.heal()
+        await asyncio.sleep(10)
+        assert sum(host.disk.reports_full for host in world.units) == full_disks
+        for _ in range(4):
+            await world.append()
+        await fault.finish()

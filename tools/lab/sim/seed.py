@@ -241,7 +241,7 @@ async def _run(
     stalled.stop_writing()
     async with expect_recovery(world, "the clients and the operators have not finished"):
         await _end_work(options, workloads, operator, replica_changes, retirements, copies)
-    await _run_steps(world, full_chains.free_last_chain)
+    await _run_steps(world, full_chains.heal)
     await _finish_repairs(world, archive)
     await _run_steps(world, large.finish, stalled.finish, *(each.end_work for each in holds))
     if options.has_tables:

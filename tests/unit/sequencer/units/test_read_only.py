@@ -57,6 +57,16 @@ def test_disks_that_keep_filling_and_emptying_add_a_limited_number_of_segments(m
     assert {*state.active.open_segment.chains} == {FIRST, SECOND}
 
 
+@pytest.mark.parametrize("room", [0, 70])
+def test_read_only_chain_returns_at_the_segment_limit_only_with_room(monkeypatch, room):
+    state = with_room(begun((FIRST, SECOND)), 0, 500)
+    monkeypatch.setattr(read_only, "SEGMENTS_MAX", len(state.active.segments))
+    state = with_room(state, room, 500)
+    assert state.active.open_segment.chains == (SECOND,)
+    state = with_room(state, 71, 500)
+    assert state.active.open_segment.chains == (FIRST, SECOND)
+
+
 def test_new_chain_is_formed_of_the_largest_spares():
     state = replace(begun((FIRST,), 3, 4, 5, 6), wanted_chains=2)
     spaces = {id_: DiskSpace(size, size, 1) for id_, size in enumerate((100, 900, 100, 910), 3)}

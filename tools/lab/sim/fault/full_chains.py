@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
+from corfu.cluster.capacity import SEGMENTS_MAX
 from corfu.sequencer.state.retirement import writable_chain_count
 from corfu.sequencer.units.read_only import joining_units
 from corfu.tools.lab.sim.checks.recovery import newest_state, wait_for_redundancy
@@ -14,6 +15,8 @@ from corfu.tools.lab.sim.world import Host, World
 
 FULL_CHAIN_SHARE = 0.4
 """Fraction of the eligible seeds, which have several chains, in which disks fill up."""
+
+_POLL_S = 0.5
 
 
 def with_some_full_chains(options: Options, seed: int) -> Options:
@@ -30,6 +33,7 @@ class FullChains:
         self._world = world
         self._rng = generator("full disks", world.seed)
         self._task: asyncio.Task[None] | None = None
+        self._limit_monitor: asyncio.Task[None] | None = None
 
     def begin(self) -> None:
         """Start to fill disks, if the run has full chains."""
@@ -46,12 +50,21 @@ class FullChains:
             world.note(chosen.name, "is nearly full")
             await asyncio.sleep(self._rng.uniform(0.5, 2))
 
-    async def free_last_chain(self) -> None:
-        """Give the disks room if the operator has left only one chain, which must take appends."""
-        states = self._world.states()
-        if self._task is not None and any(writable_chain_count(each) == 1 for each in states):
+    async def heal(self) -> None:
+        """Give room to the chains that cannot become read-only (rule `full-chain-leaves`)."""
+        if self._task is None:
+            return
+        self._limit_monitor = asyncio.create_task(self._free_at_limit(), name="segment limit")
+        if any(writable_chain_count(each) == 1 for each in self._world.states()):
             await self._task
             self._free_open_chains()
+
+    async def _free_at_limit(self) -> None:
+        """Poll, because a later epoch may reach the limit, and another disk may still fill up."""
+        while True:
+            if any(len(each.active.segments) >= SEGMENTS_MAX for each in self._world.states()):
+                self._free_open_chains()
+            await asyncio.sleep(_POLL_S)
 
     async def finish(self) -> None:
         """Wait until all chains are repaired, also a read-only one, and then give that room."""
@@ -62,6 +75,8 @@ class FullChains:
             await wait_for_redundancy(self._world, self._free_new_chains)
             for host in self._world.units:
                 host.disk.reports_full = False
+        if self._limit_monitor is not None:
+            self._limit_monitor.cancel()
 
     def _free_open_chains(self) -> None:
         for host in self._world.units:
