@@ -98,6 +98,10 @@ class Restorer:
         """Return True if the restored files may have records that the backup knows to be erased."""
         return bool((await self._erasures()).unfinished)
 
+    async def has_unknown_erasures(self) -> bool:
+        """Return True if later erasures may be missing, because the cluster did not list them."""
+        return (await self._erasures()).has_unknown
+
     async def has_paused_idle_archive(self) -> bool:
         """Return True if the restored cluster's archive is idle, with paused policies."""
         if await self.has_archive():

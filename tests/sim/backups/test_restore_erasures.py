@@ -4,12 +4,16 @@ import asyncio
 
 import pytest
 
+from corfu.cluster.features import ClusterFeature
 from corfu.errors import UnavailableError
 from corfu.places import LATEST
+from corfu.sequencer.settings import SequencerSettings
+from corfu.tools.backup.files import read_image
+from corfu.tools.backup.restore import Restorer
 from corfu.tools.cli.lifecycle.deletion_progress import warn_of_backup
 from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC
 from tests.sim.archive.erasure import SECRET, purge, write_both
-from tests.sim.backup import Restored, Source
+from tests.sim.backup import Restored, Source, ignore
 from tests.sim.kafka_transactions import started
 from tests.sim.mirrors import data_of
 
@@ -103,6 +107,43 @@ def test_restored_cluster_admits_no_client_before_it_has_erased(is_finished):
     restored.archivers[0].kill()
     restored.loop.run(check(restored))
     restored.loop.close()
+
+
+@pytest.mark.parametrize("case", ["seen", "unseen", "extended", "damaged"])
+def test_restore_repeats_or_reports_an_erasure_from_before_the_upgrade(case):
+    async def write(source):
+        log = await source.archive_on(hot_s=3600)
+        await write_both(log)
+        end = (await source.back_up()).end
+        await log.stream("b").append(b"moves the tail")
+        if case != "unseen":
+            source.archivers[0].kill()
+            with pytest.raises(UnavailableError, match="the erasure is stored"):
+                await log.stream("a").erase_key("ann", timeout=2)
+        between = await source.back_up()
+        if case == "extended":
+            await log.stream("a").append(SECRET, key="ann")
+            with pytest.raises(UnavailableError, match="the erasure is stored"):
+                await log.stream("a").erase_key("ann", timeout=2)
+        if case == "unseen":
+            await log.stream("a").erase_key("ann", timeout=60)
+        else:
+            source.archivers[0].start()
+            await purge(log)
+        newest = await read_image(source.store, (await source.back_up()).image)
+        assert not newest.is_enabled(ClusterFeature.RELEASE_0_7)
+        if case == "damaged":
+            del source.store.objects[between.image.name]
+        return end
+
+    async def check(restored):
+        restorer = Restorer(restored.store, restored.plan, restored.first_offset, ignore)
+        assert await restorer.has_unknown_erasures() is (case != "seen")
+        if case in ("seen", "extended"):
+            assert await data_of(await restored.log(), "a") == [b"kept"]
+
+    source = Source(sequencer=SequencerSettings(enable_all_features=False))
+    Restored(source, offset=source.play(write)).play(check)
 
 
 def test_restore_with_gateways_erases_the_records_of_a_kafka_transaction():

@@ -135,6 +135,11 @@ async def plan_restore(url: str, end: RestoreEnd, progress: Progress) -> Restore
     restorer = Restorer(store, replace(found.plan, newest=newest), first_offset, progress)
     if await restorer.repeats_erasures():
         click.echo("clients are admitted once the archivers have repeated the erasures", err=True)
+    if await restorer.has_unknown_erasures():
+        warn(
+            "erased records may return, because a cluster lists its erasures only after corfu "
+            f"sequencer upgrade: repeat those that finished after {found.plan.point.time_text}"
+        )
     if await restorer.overflows_pulsar_ids():
         warn(
             f"new records begin at offset {first_offset:,}, where programs that pack Pulsar's "
