@@ -20,7 +20,8 @@ pytestmark = [pytest.mark.more, pytest.mark.rule("any-unit-serves-closed")]
 
 CHAIN = {"units_per_chain": 3, "network": RELIABLE_NETWORK, "replicas": 1}
 RECORDS = [b"a", b"b", b"c"]
-CLOSE_S = 2.6
+CLOSE_S = 3.2
+"""The leader closes an offset within three of its sweeps, which are at most a second apart."""
 
 
 async def write(world):
