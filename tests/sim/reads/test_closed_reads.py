@@ -141,6 +141,8 @@ async def test_closed_until_of_a_later_epoch_is_not_used_with_the_old_layout(wor
     (span,) = spans_of(cluster.layout, cluster.layout.open_segment)
     router = ReadRouter(cluster)
     router.on_timeout(span, span.tail_unit)
+    # Until both other units have answered its pings, the router prefers the one that has.
+    await asyncio.sleep(0.1)
     tail = await cluster.unconfirmed_tail(world.within())
     assert await router.route(span, 0, 1) == (span.units[1], tail.closed_until)
     cluster.learn_tail(replace(tail, epoch=2, closed_until=tail.closed_until + 1))
