@@ -32,6 +32,13 @@ def test_simulate_gateways_with_one_kind_of_fault_breaks_no_rule(kind):
     assert any(kind in each.faults and each.handled > 10 for each in reports)
 
 
+def test_simulate_does_not_wait_for_the_pause_of_a_stopped_producer():
+    options = gateway_options(gateways=1, seconds=0.5, produce_gap_s=100.0)
+    report = passing_run(1, options)
+    assert report.handled
+    assert report.virtual_s < 60
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(("chains", "keys"), [(1, "on"), (2, "off")])
 def test_simulate_gateways_that_prefetch_breaks_no_rule(monkeypatch, chains, keys):

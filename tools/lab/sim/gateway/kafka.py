@@ -153,7 +153,7 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
     def stop_clients(self) -> None:
         """Ask the clients to stop."""
         for client in self._clients:
-            client.ends = True
+            client.stop()
 
     async def end_work(self) -> None:
         """After healing, stop the clients, and wait for them."""

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 from corfu.formats.batches import BATCH_HEAD_BYTES, make_batch, open_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code
+from corfu.runtime.event_loop import wait_until_set
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.fault.client_processes import repeat_on_error
 from corfu.tools.lab.sim.machine.randomness import generator
@@ -109,12 +110,24 @@ class Client:
         self.name = name
         self.observed = observed
         self.rng = generator(name, observed.world.seed)
-        self.ends = False
-        """Set to make the client finish its work in progress and stop."""
+        self._stopping = asyncio.Event()
         self._hosts = {host.name: host for host in hosts}
         self._repeatable: dict[tuple[str, int, int], str] = {}
         self._connections: dict[Target, SimConnection] = {}
         self._numbers = itertools.count()
+
+    @property
+    def ends(self) -> bool:
+        """Whether `stop` was called."""
+        return self._stopping.is_set()
+
+    def stop(self) -> None:
+        """Make the client finish its work in progress and stop."""
+        self._stopping.set()
+
+    async def pause(self, mean_s: float) -> None:
+        """Wait for a random time, or until `stop`: other workloads run until the client ends."""
+        await wait_until_set(self._stopping, self.rng.expovariate(1 / mean_s))
 
     async def ask(
         self,
@@ -300,7 +313,7 @@ class Client:
                 for first in await self.produce(TOPIC, partition, [each for _, each in in_flight]):
                     for offset, name in enumerate(in_flight.popleft()[0], first):
                         self.observed.record(partition, offset, name)
-                await asyncio.sleep(self.rng.expovariate(1 / gap_s))
+                await self.pause(gap_s)
             if self.observed.has_jumped and in_flight:
                 # Like a real producer whose sequence state the broker has lost.
                 epoch, sequence = epoch + 1, 0
