@@ -123,6 +123,11 @@ class Machine:
         """Send a signal to a server, or to what was started with `enter_noted`."""
         self.output("sh", "-c", f"kill -{name} $(cat /run/corfu-{server}.pid)")
 
+    def kill(self, server: str) -> None:
+        """Send SIGKILL to a server that `systemctl` has started, and wait until it has exited."""
+        wait = "while kill -0 $pid 2> /dev/null; do sleep 0.02; done"
+        self.output("sh", "-ec", f"pid=$(cat /run/corfu-{server}.pid); kill -KILL $pid; {wait}")
+
 
 @contextlib.contextmanager
 def machines(count: int, folder: Path, port: int = 9700) -> Iterator[tuple[Machine, ...]]:

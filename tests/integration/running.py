@@ -21,7 +21,12 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from corfu.tools.cli.local.local_cluster import LocalCluster, Shape, open_cluster
-from corfu.tools.cli.local.processes import Program, terminate_with_parent
+from corfu.tools.cli.local.processes import (
+    Program,
+    pause_process,
+    terminate_with_parent,
+    thread_states,
+)
 from corfu.types import SyncMode
 from tests.integration.ports import cluster_base_port
 from tests.integration.timeouts import replica_settings, set_options
@@ -146,12 +151,8 @@ def complaint(result: Result) -> str:
 
 
 def alive(pid: int) -> bool:
-    """Return True if a process is running and is not a zombie."""
-    try:
-        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except FileNotFoundError:
-        return False
-    return state != "Z"
+    """Return True if any thread of a process is left. Its files and ports are open until then."""
+    return bool(thread_states(pid))
 
 
 def _children_cpu_s() -> float:
@@ -196,7 +197,7 @@ def healthy_status(cluster: Target, seconds: float = DEADLINE_S) -> Any:
 @contextlib.contextmanager
 def frozen(pid: int) -> Iterator[None]:
     """Stop a process with SIGSTOP while the block runs."""
-    os.kill(pid, signal.SIGSTOP)
+    pause_process(pid)
     try:
         yield
     finally:
@@ -206,6 +207,13 @@ def frozen(pid: int) -> Iterator[None]:
 def wait_until_gone(pids: list[int]) -> None:
     """Wait until none of the processes runs; fails after the deadline."""
     eventually(lambda: [pid for pid in pids if alive(pid)], lambda left: not left)
+
+
+def kill_all(pids: list[int]) -> None:
+    """Send SIGKILL to processes, and wait until they have exited."""
+    for pid in pids:
+        os.kill(pid, signal.SIGKILL)
+    wait_until_gone(pids)
 
 
 def remove_journals(folder: Path) -> None:

@@ -2,8 +2,6 @@
 
 import asyncio
 import itertools
-import os
-import signal
 from collections import Counter
 
 import pytest
@@ -18,6 +16,7 @@ from tests.integration.running import (
     background,
     command,
     environment,
+    kill_all,
     local_cluster,
 )
 
@@ -78,8 +77,7 @@ async def kill_under_load(source, west, copy):
                 await anext(outputs)
             await outputs.aclose()
             assert not any(task.done() for task in tasks)
-            for pid in source.pids:
-                os.kill(pid, signal.SIGKILL)
+            kill_all(source.pids)
             # The mirror still runs, and may have records to commit.
             assert mirror.poll() is None, output.read_text()
             promoted = await attempt(west, "mirror", "promote", "east")

@@ -12,12 +12,13 @@ from functools import partial
 from pathlib import Path
 
 import corfu
+from corfu.client.settings import ClientSettings
 from corfu.cluster.addresses import parse_addresses
 from corfu.config import LinkSettings
 from corfu.errors import AppendUnknownError, NotAppendedError
 from corfu.tools.cli.common.connections import connect_admin
 from corfu.tools.cli.local.local_cluster import LocalCluster
-from corfu.tools.cli.local.processes import terminate_with_parent
+from corfu.tools.cli.local.processes import pause_process, terminate_with_parent
 from corfu.tools.lab.history.checker import check
 from corfu.tools.lab.history.files import decode_history
 from corfu.tools.lab.history.operations import Append, FinalLog, Operation, Outcome
@@ -54,6 +55,7 @@ class Clients:
         trims: bool = True,
         large_share: float = OPTIONS.large_share,
         link: LinkSettings | None = None,
+        settings: ClientSettings | None = None,
     ) -> None:
         """Create the clients.
 
@@ -63,10 +65,10 @@ class Clients:
             trims: Whether they trim.
             large_share: The fraction of their records that may need several datagrams.
             link: Link settings, or None for those that suit loopback.
+            settings: Client settings, or None for the defaults.
         """
         self.history: list[Operation] = []
-        self._cluster = cluster
-        self._link = link
+        self._connect = partial(corfu.connect, cluster.cluster, link=link, settings=settings)
         self._recorder = Recorder(time.monotonic, self.history.append)
         self._numbers = 0
         self._log: corfu.Log | None = None
@@ -76,7 +78,7 @@ class Clients:
         self._workloads = [
             Workload(
                 name,
-                partial(corfu.connect, cluster.cluster, ordered=ordered, link=link),
+                partial(self._connect, ordered=ordered),
                 self._recorder,
                 options,
                 seed=1,
@@ -87,7 +89,7 @@ class Clients:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Clients:
-        self._log = await corfu.connect(self._cluster.cluster, link=self._link)
+        self._log = await self._connect()
         self._tasks = [asyncio.create_task(each.run()) for each in self._workloads]
         if self._tasks:
             await self.more(10)
@@ -183,10 +185,15 @@ class ClientProcess:
                 assert self._process.returncode is None, self._log_path.read_text()
                 await asyncio.sleep(0.05)
 
-    def signal(self, number: signal.Signals) -> None:
-        """Send a signal."""
+    def pause(self) -> None:
+        """Suspend it with SIGSTOP."""
         assert self._process is not None
-        os.kill(self._process.pid, number)
+        pause_process(self._process.pid)
+
+    def resume(self) -> None:
+        """Resume it with SIGCONT."""
+        assert self._process is not None
+        os.kill(self._process.pid, signal.SIGCONT)
 
     async def kill(self) -> None:
         """Kill it with SIGKILL."""

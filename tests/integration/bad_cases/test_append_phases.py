@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -124,14 +123,14 @@ async def test_every_role_killed_before_the_client_reads_the_acknowledgement(
                 async with _held(cluster.process("storage", units["tail"])):
                     granted = await log.tail(timeout=DEADLINE_S)
                     await above(cluster, units["middle"], granted, DEADLINE_S)
-                    client.signal(signal.SIGSTOP)
+                    client.pause()
                 # The tail unit's answer is sent, and nobody reads it.
                 try:
                     await above(cluster, units["tail"], granted, DEADLINE_S)
                     await victim.kill()
                     await cluster.restart(victim)
                 finally:
-                    client.signal(signal.SIGCONT)
+                    client.resume()
                 await client.more(5)
             await client.end()
         await judge(cluster, client.history())

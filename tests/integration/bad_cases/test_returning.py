@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
+import math
 from pathlib import Path
 
 import pytest
 
 import corfu
+from corfu.client.settings import ClientSettings
 from corfu.messages import StatusIs
 from corfu.types import State, UnitId
 from tests.integration.bad_cases.clients import Clients, judge
@@ -19,6 +20,12 @@ pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 HEAD, MIDDLE, TAIL = 1, 2, 3
 
+CHAIN_WRITES = ClientSettings(spread_path_s=math.inf, relay_when_stalling=False)
+"""On a busy machine, a default client may also offer its entry to the tail unit."""
+
+FAILURE_TIMEOUTS = ("unit_dead_s=5", "second_dead_s=10")
+"""If the paused unit were dropped while the head lives, the head would complete the write."""
+
 
 def _lists(status: StatusIs, unit: int) -> bool:
     return any(each.id == unit for each in status.layout.units)
@@ -27,18 +34,20 @@ def _lists(status: StatusIs, unit: int) -> bool:
 async def test_returning_unit_never_serves_its_superseded_value(
     tmp_path: Path,
 ) -> None:
-    async with local_cluster(tmp_path / "log", chains=1, replicas=3, failover=True) as cluster:
+    async with local_cluster(
+        tmp_path / "log", chains=1, replicas=3, failover=True, settings=FAILURE_TIMEOUTS
+    ) as cluster:
         before = (await status_of(cluster)).layout.unit(UnitId(HEAD)).incarnation
         async with (
             corfu.connect(cluster.cluster) as log,
-            Clients(cluster, working=False) as quiet,
+            Clients(cluster, working=False, settings=CHAIN_WRITES) as quiet,
         ):
             for _ in range(20):
                 await quiet.append()
             head, middle = (cluster.process("storage", id_) for id_ in (HEAD, MIDDLE))
             middle.pause()
             at = await log.tail(timeout=DEADLINE_S)
-            losing = asyncio.create_task(quiet.append(0.3))
+            assert await quiet.append(1.0) is None, "it was not acknowledged"
             assert await above(cluster, HEAD, at, DEADLINE_S) == at + 1
             lost = (await held(cluster, HEAD, at, at + 1))[at]
             assert lost.state is State.DATA
@@ -46,7 +55,6 @@ async def test_returning_unit_never_serves_its_superseded_value(
             # Also what waits in its socket is gone with it: nobody else has seen the value.
             await middle.kill()
             await cluster.restart(middle)
-            assert await losing is None, "it was not acknowledged"
             # No trims: what the units hold at the offset is to be seen in the end.
             async with Clients(cluster, trims=False) as clients:
                 await status_of(cluster, lambda status: not _lists(status, HEAD))

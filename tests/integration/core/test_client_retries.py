@@ -9,6 +9,7 @@ import threading
 
 import pytest
 
+from corfu.tools.cli.local.processes import pause_process
 from tests.integration.gateways import ANY_PORT, gateway
 from tests.integration.running import ROOT, background, small_cluster
 from tests.kafka import downloads
@@ -30,7 +31,7 @@ def run_through_outage(cluster, argv, outage_s, **options):
     resume = threading.Timer(outage_s, os.kill, (pid, signal.SIGCONT))
     with background(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, **options) as program:
         assert program.stdout.readline() == b"ready\n"
-        os.kill(pid, signal.SIGSTOP)
+        pause_process(pid)
         resume.start()
         program.communicate(b"\n", timeout=90)
         resume.join()

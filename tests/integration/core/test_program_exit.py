@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import itertools
-import os
 import signal
 import subprocess
 import sys
-from contextlib import contextmanager
 
 import pytest
 
@@ -18,6 +16,7 @@ from tests.integration.running import (
     corfu,
     environment,
     eventually,
+    frozen,
     output_of,
 )
 
@@ -180,14 +179,9 @@ def test_child_ends_after_several_threads_have_opened_logs_late(running):
     assert _count(running) - before == 4
 
 
-@contextmanager
 def paused_unit(running):
     (unit,) = (int(str(each["pid"])) for each in running.processes if each["role"] == "storage")
-    os.kill(unit, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        os.kill(unit, signal.SIGCONT)
+    return frozen(unit)
 
 
 ENDINGS = """

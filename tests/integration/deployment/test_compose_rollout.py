@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import signal
 import subprocess
 import sys
 
@@ -11,6 +10,7 @@ import yaml
 
 from corfu.cluster.addresses import parse_address
 from corfu.tools.cli.deployment.deploy_machines import tcp_probe
+from corfu.tools.cli.local.processes import pause_process
 from tests.integration.deployments import (
     NETWORK,
     ROLLOUT_CLIENT,
@@ -107,7 +107,7 @@ def test_probes_fail_for_a_hung_gateway_and_for_a_missing_copy_of_the_archive(tm
         with gateway(cluster, "kafka", *ANY_PORT) as (process, address):
             probe = tcp_probe(parse_address(address))
             assert subprocess.call([sys.executable, "-c", probe]) == 0
-            process.send_signal(signal.SIGSTOP)
+            pause_process(process.pid)
             assert subprocess.call([sys.executable, "-c", probe.replace(", 5)", ", 0.5)")]) == 1
         serve = "serve", "--data", tmp_path / "archive", "--listen", f"{HOST}:7900"
         with gateway(cluster, *serve, program=command("archive")) as (process, address):

@@ -58,7 +58,7 @@ def test_deployment_serves_kafka_and_survives_the_loss_of_a_machine(tmp_path):
 
         # The machine loses everything, and is installed again from the operator's unused copy.
         for server in ("sequencer-3", "storage-3", "archiver-3"):
-            last.signal("KILL", server)
+            last.kill(server)
         last.output("rm", "-r", "/var/lib/disk", "/var/lib/setup", "/etc/corfu")
         output = install(last, folder)
         assert "votes only after it has caught up" in output

@@ -50,7 +50,7 @@ def kill_and_start_all(site):
     for machine, names in services.items():
         assert len(names) == 3
         for name in names:
-            machine.signal("KILL", name)
+            machine.kill(name)
     for machine, names in services.items():
         machine.output("rm", *(f"/run/corfu-{name}.pid" for name in names))
         machine.output("systemctl", "start", *(f"corfu-{e.split('-')[0]}@{e}" for e in names))

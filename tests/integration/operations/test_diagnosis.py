@@ -58,7 +58,7 @@ def test_dead_unit_is_reported_and_the_suggested_remedy_works(site: Site) -> Non
     site.until(lambda: len(site.told("status")["units"]) == count)
     dead = site.chains()[0][1]
     machine = site.of(dead)
-    machine.signal("KILL", f"storage-{dead}")
+    machine.kill(f"storage-{dead}")
     site.advised(rf"unit {dead}, at {machine.address}:\d+, left the layout .*: start it again")
     leaders = [each.log(f"sequencer-{n}") for n, each in enumerate(site.machines.values(), 1)]
     assert f"units [{dead}] are dead" in "".join(leaders)

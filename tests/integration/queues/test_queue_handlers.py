@@ -17,6 +17,7 @@ import pytest
 import corfu
 from corfu.queues import work_queue
 from corfu.runtime.interrupts import observe_stop_signals
+from corfu.tools.cli.local.processes import pause_process
 from tests.integration.queues import handler_worker
 from tests.integration.queues.local_runs import append, both_apis, results, run
 from tests.integration.running import alive, eventually
@@ -360,7 +361,7 @@ def test_processes_stop_any_handler_and_report_each_outcome(tmp_path, api):
 
 def test_process_of_a_frozen_worker_ends_after_its_timeout(tmp_path):
     with started(tmp_path, "sync", [b"sleep"], processes=True, timeout=1) as worker:
-        worker.send_signal(signal.SIGSTOP)
+        pause_process(worker.pid)
         child = int(worker.stdout.readline())
         eventually(lambda: alive(child), lambda is_alive: not is_alive)
 

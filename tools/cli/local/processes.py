@@ -14,6 +14,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,6 +33,9 @@ READY_S_MAX = 30.0
 
 STOP_S_MAX = 10.0
 """Time after SIGTERM for a process to commit pending writes before it is killed."""
+
+PAUSE_S_MAX = 30.0
+"""Longest wait for a process to stop after SIGSTOP. A thread finishes its fsync first."""
 
 POLL_S = 0.02
 
@@ -139,12 +143,42 @@ class Process:
         return await self.ended()
 
     def pause(self) -> None:
-        """Suspend the process with SIGSTOP."""
-        self.signal(signal.SIGSTOP)
+        """Suspend the process with `pause_process`. Does nothing if it has exited."""
+        if self.status is None:
+            pause_process(self.pid)
 
     def resume(self) -> None:
         """Resume a paused process with SIGCONT."""
         self.signal(signal.SIGCONT)
+
+
+def thread_states(pid: int) -> set[str]:
+    """Return the states of a process's live threads, as in proc(5). Only Linux reports any."""
+    states, threads = set[str](), list[Path]()
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        threads = list(Path(f"/proc/{pid}/task").iterdir())
+    for thread in threads:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            states.add((thread / "stat").read_text().rpartition(")")[2].split()[0])
+    return states - {"Z", "X"}
+
+
+def pause_process(pid: int) -> None:
+    """Send SIGSTOP, and block until all threads of the process have stopped.
+
+    The kernel gives the signal to one thread. The others keep serving requests until that one has
+    been scheduled, which can take milliseconds on a busy machine.
+
+    Raises:
+        CommandError: A thread has not stopped within `PAUSE_S_MAX`.
+    """
+    os.kill(pid, signal.SIGSTOP)
+    deadline = time.monotonic() + PAUSE_S_MAX
+    while thread_states(pid) - {"T", "t"}:
+        if time.monotonic() > deadline:
+            text = f"process {pid} has not stopped {PAUSE_S_MAX:.0f} s after SIGSTOP"
+            raise CommandError(f"{text}: check its disk", Status.LOCAL)
+        time.sleep(POLL_S / 20)
 
 
 async def stop_all(processes: Sequence[Process], budget_s: float = STOP_S_MAX) -> list[Process]:
