@@ -112,6 +112,20 @@ class ArchiveTarget:
         finally:
             trimming.cancel()
 
+    async def wait_for_retention(self, stream: corfu.Stream) -> None:
+        """Wait until the worker has deleted a stream's first records."""
+        log = self.log
+        give_up = log.endpoint.now() + STALL_S_MAX
+        (id_,) = await log.internals.backend.stream_ids((stream.name,), self.deadline, create=False)
+        while not (await log.archive.state_of(id_, self.deadline)).start:
+            self._require_running()
+            if log.endpoint.now() > give_up:
+                raise CommandError(
+                    f"the worker has applied no retention for {STALL_S_MAX:.0f} s",
+                    Status.UNAVAILABLE,
+                )
+            await asyncio.sleep(_POLL_S)
+
     async def wait_until_idle(self) -> None:
         """Wait until the archivers have done the rewrites and compactions that are due."""
         now = self.log.endpoint.now

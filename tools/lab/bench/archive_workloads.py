@@ -123,8 +123,6 @@ async def measure_retention(found: ArchiveTarget, sizes: Sizes) -> Figures:
     log, entries = found.log, _entry_count(sizes.megabytes)
     appended, kept_count = entries * RECORDS_PER_ENTRY * RECORD_BYTES, RECORDS_PER_ENTRY // 10
     short, kept = await _new_stream(log, "short"), await _new_stream(log, "kept")
-    # A limit by size makes the result independent of the machine's speed.
-    await short.retain(size=appended // 20)
     await kept.retain(forever=True)
     shorts, kepts = _random_records(short), _random_records(kept)
     calls = (
@@ -133,6 +131,10 @@ async def measure_retention(found: ArchiveTarget, sizes: Sizes) -> Figures:
     )
     await found.append(calls, entries)
     await found.evict_all()
+    # A limit by size, set after the appends, makes the result independent of the machine's speed.
+    # An earlier limit would cause a further rewrite whenever the worker applies it meanwhile.
+    await short.retain(size=appended // 20)
+    await found.wait_for_retention(short)
     await found.wait_until_idle()
     require_count(await count_records(kept), entries * kept_count, "records that are kept forever")
     return retention_figures(
