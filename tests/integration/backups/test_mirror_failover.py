@@ -18,6 +18,7 @@ from tests.integration.running import (
     environment,
     kill_all,
     local_cluster,
+    until,
 )
 
 pytestmark = [
@@ -99,7 +100,13 @@ async def fail_over(folder):
     ):
         promoted = await kill_under_load(source, west, copy)
         assert promoted.stdout.endswith(b"group east.seller is ready\n"), promoted
-        await sell(copy, "east.", b"west", 0, idle_timeout=3)
+
+        async def sell_some():
+            await sell(copy, "east.", b"west", 0, idle_timeout=3)
+            return await copy.group_lag("east.seller")
+
+        # On a busy machine, the idle timeout can end before the next record has been read.
+        await until(sell_some, lambda lag: lag == 0)
         inputs, outputs = await records(copy, "east.carts"), await records(copy, "east.sold")
         return inputs, outputs, await copy.table("east.counts").items()
 

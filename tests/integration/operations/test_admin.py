@@ -17,7 +17,15 @@ from corfu.messages import StatusIs
 from corfu.tools.cli.local.local_cluster import LocalCluster
 from tests.integration.appending import ContinuousAppender, contents
 from tests.integration.redundancy import status_of
-from tests.integration.running import attempt, command, complaint, environment, local_cluster, run
+from tests.integration.running import (
+    attempt,
+    command,
+    complaint,
+    environment,
+    local_cluster,
+    run,
+    until,
+)
 from tests.integration.running import corfu as run_corfu
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
@@ -134,10 +142,12 @@ async def test_chain_whose_disks_are_gone_is_abandoned_and_appends_continue(tmp_
         )
         for id_ in (1, 2):
             await cluster.process("storage", id_).kill()
-        await asyncio.sleep(1.5)
-        unconfirmed = await _admin(cluster, "chain", "abandon", "1", "2", stdin=b"1\n")
+        # The command asks for a confirmation only once the leader has missed both units.
+        unconfirmed = await until(
+            lambda: _admin(cluster, "chain", "abandon", "1", "2", stdin=b"1\n"),
+            lambda done: b"not confirmed" in done.stderr,
+        )
         assert unconfirmed.returncode == 1
-        assert b"not confirmed" in unconfirmed.stderr
         before = await status_of(cluster)
         assert before.goals == ()
         said = await _admin(cluster, "chain", "abandon", "1", "2", stdin=b"1 2\n")

@@ -141,7 +141,7 @@ async def test_holes_of_a_unit_that_hangs_are_listed_with_their_age(tmp_path: Pa
                 unit.pause()
                 # Before the unit is missed: from then on nothing is granted.
                 with pytest.raises(AppendUnknownError):
-                    await log.append(b"x", timeout=0.5)
+                    await log.append(b"x", timeout=2)
             told = await run_json(cluster, "holes")
             assert told["silent_units"] == [1]
             (found,) = told["holes"]

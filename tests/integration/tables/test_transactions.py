@@ -8,7 +8,7 @@ import sys
 import pytest
 
 import corfu
-from tests.integration.running import DEADLINE_S, complaint, small_cluster
+from tests.integration.running import DEADLINE_S, complaint, eventually, small_cluster
 from tests.integration.running import corfu as run_corfu
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
@@ -54,7 +54,16 @@ class Client:
         self.wait(log.transact(blocking if self._runner is None else asynchronous))
 
     def process(self, log, group, stream, handle, **options):
-        """Process a stream until it is idle."""
+        """Process all records of a stream."""
+
+        def process_some():
+            self._process_until_idle(log, group, stream, handle, options)
+            return self.wait(log.group_lag(group))
+
+        # On a busy machine, the idle timeout can end before the next record has been read.
+        eventually(process_some, lambda lag: lag == 0)
+
+    def _process_until_idle(self, log, group, stream, handle, options):
         member = log.group(group, streams=[stream], idle_timeout=0.5)
 
         async def process():
