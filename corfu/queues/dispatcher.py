@@ -423,12 +423,14 @@ class QueueDispatcher:
     # The streams and the group.
 
     def _update_status(self) -> None:
-        view, cursor, has_unread = self._table.view, ORIGIN, False
+        view, cursor, has_unread, is_loading = self._table.view, ORIGIN, False, False
         has_spans = len(view.spans) > 1
         self.has_claims = has_spans or bool(view.held)
         if view.shared == ALL_SLOTS:
             start, window = view.first_unclaimed, self._move_window()
             has_unread = bool(window.positions) and window.positions[-1] >= start
+            # After an election, the archive serves no reads until the archivers have reported.
+            is_loading = window.is_loading
             is_pending = has_spans or has_unread
             cursor = view.spans[0].start if is_pending else max(start, window.reached)
         self._report_limit(has_unread)
@@ -437,7 +439,7 @@ class QueueDispatcher:
             self._table.offset,
             view.reset_fence,
             cursor=min(cursor, view.parked.first),
-            has_backlog=has_unread or due <= self._log.wall_time(),
+            has_backlog=has_unread or is_loading or due <= self._log.wall_time(),
         )
         self.is_loaded.set()
         self._on_status(self.status)

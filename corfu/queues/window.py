@@ -31,6 +31,8 @@ class RecordWindow:
         """`purge_version` is the one that the worker knew before any of the records was read."""
         self.purge_version = purge_version
         self.start = self.reached = self._wanted = start
+        self.is_loading = True
+        """Whether the first read has yet to return."""
         self.records: list[StreamRecord] = []
         self.positions: list[Position] = []
         self._capacity = 16
@@ -50,6 +52,7 @@ class RecordWindow:
 
     def add(self, records: Sequence[StreamRecord], reached: Position, now: float) -> None:
         """Add the next records. The streams have no others below `reached`."""
+        self.is_loading = False
         if records:
             size = 1 + sum(map(payload_bytes, records)) // len(records)
             self._capacity = min(max(2, _BYTES_MAX // size), _RECORDS_MAX)
