@@ -16,6 +16,7 @@ an entry has its id, so a unit always knows the predecessor (rule `stored-after-
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable
 from typing import NewType
 
@@ -27,6 +28,7 @@ ClientId = NewType("ClientId", bytes)
 _CLIENT_BYTES = 6
 _RANDOM_BYTES = 4
 _COUNT_BYTES = 6
+_ID_BYTES = _CLIENT_BYTES + _RANDOM_BYTES + _COUNT_BYTES
 
 _DISTANCE = slice(8, 10)
 _MARKER = slice(10, 12)
@@ -58,12 +60,16 @@ class EntryIds:
 
     def several(self, count: int) -> bytes:
         """Return `count` new entry ids, concatenated."""
-        drawn, step = self._entropy(_RANDOM_BYTES * count), _RANDOM_BYTES
-        parts: list[bytes] = []
-        for at in range(0, len(drawn), step):
-            parts += (self._client, drawn[at : at + step], self._count.to_bytes(_COUNT_BYTES))
-            self._count += 1
-        return b"".join(parts)
+        drawn = self._entropy(_RANDOM_BYTES * count)
+        counts = struct.pack(f">{count}Q", *range(self._count, self._count + count))
+        self._count += count
+        # An append waits for this, so each byte is copied for all ids at once.
+        ids = bytearray(self._client.ljust(_ID_BYTES) * count)
+        for at in range(_RANDOM_BYTES):
+            ids[_CLIENT_BYTES + at :: _ID_BYTES] = drawn[at::_RANDOM_BYTES]
+        for back in range(1, _COUNT_BYTES + 1):
+            ids[_ID_BYTES - back :: _ID_BYTES] = counts[8 - back :: 8]
+        return bytes(ids)
 
 
 def with_predecessor(id_: EntryId, distance: int) -> EntryId:
