@@ -174,9 +174,8 @@ class UnitFastPath:
         # From this offset on, neither the trim mark nor a LOST range applies.
         lost = unit_state.lost[-1].end if unit_state.lost else Offset(0)
         readable_from = max(position.start, unit_state.trim_mark, lost)
-        # A unit that is frozen, heads a full chain, or must journal `closed_until` with its next
-        # entry, still serves reads on the fast path.
-        may_store = not (unit_state.frozen or context.is_chain_full or store.closed_due)
+        # A unit that is frozen, or heads a full chain, still serves reads on the fast path.
+        may_store = not (unit_state.frozen or context.is_chain_full)
         # The fast path uses the state's trim mark only in its replies.
         mark = unit_state.mark_for_readers
         self._unit.open(

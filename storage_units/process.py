@@ -38,6 +38,7 @@ from corfu.ports import (
     SyncFolder,
 )
 from corfu.runtime.background_disk import try_execute
+from corfu.runtime.data_path import run_concurrently
 from corfu.runtime.disk_check import CheckedDiskWorker
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
@@ -325,8 +326,8 @@ class UnitProcess:
         self._start_driver(core, self._worker if synced else UnsyncedWorker(self._worker))
         self._housekeeping = self._spawn(self._run_housekeeping(), "housekeeping")
         self._registrar = self._spawn(self._register(), "register")
-        checks = self._worker.check_periodically(self.driver, IDENTITY_NAME, core.journal)
-        self._disk_checks = self._spawn(checks, "disk check")
+        check = partial(self._worker.check_periodically, self.driver, IDENTITY_NAME, core.journal)
+        self._disk_checks = self._spawn_concurrent(check, "disk check")
         if synced:
             # Otherwise replies do not need the disk, whose syncs may wait for a full page cache.
             core.is_disk_hung = self._worker.is_hung
@@ -420,6 +421,12 @@ class UnitProcess:
         task = self._loop.create_task(work, name=name)
         task.add_done_callback(self._on_task_done)
         return task
+
+    def _spawn_concurrent(
+        self, work: Callable[[], Coroutine[object, object, None]], name: str
+    ) -> asyncio.Task[None]:
+        """Start a task that does not append to the journal, and for which no request waits."""
+        return self._spawn(run_concurrently(self.core.concurrently, work), name)
 
     def kill(self) -> None:
         """Stop immediately. Uncommitted records are lost."""
@@ -536,19 +543,15 @@ class UnitProcess:
         core, settings = self.core, self._settings
         index_writer = IndexWriter(core.stream_index, core, self._worker, self.driver)
         pager = IndexPager(core.store.pages, self._worker, self._log)
+        update_indexes = partial(self._update_indexes, index_writer, pager)
         while core.store.pages.damage is None:
-            # System calls come first: once the pass uses the fast path's state, appends wait.
+            # System calls come first: once `maintain` has paused the fast path, appends wait.
             self._check_space(core)
             self._drop_page_cache(core)
             self._restore_reserve_file()
             effects = core.maintain(self._loop.time())
             self.driver.run(effects)
-            if self._file_indexing is None and core.store.files.has_index_work:
-                self._file_indexing = self._spawn(self._update_index_files(pager), "index")
-            if (self._index_writing is None or self._index_writing.done()) and index_writer.poll():
-                self._index_writing = self._spawn(index_writer.run(), "stream index")
-            has_room = core.free_bytes >= settings.journal_file_bytes
-            is_paging = await pager.step(is_reclaiming=core.store.reclaiming, has_room=has_room)
+            is_paging = await run_concurrently(core.concurrently, update_indexes)
             if effects or self._file_indexing is not None or is_paging:
                 await self.driver.sleep(settings.housekeeping_s)
             elif core.idle and core.free_bytes >= _HEADROOM_FILES * settings.journal_file_bytes:
@@ -561,6 +564,17 @@ class UnitProcess:
         )
         self._stop_tasks()
         self._registrar = self._spawn(self._restart(), "restart")
+
+    async def _update_indexes(self, index_writer: IndexWriter, pager: IndexPager) -> bool:
+        """Start the index tasks that have work. Page out blocks, and return True if any were."""
+        core = self.core
+        if self._file_indexing is None and core.store.files.has_index_work:
+            update = partial(self._update_index_files, pager)
+            self._file_indexing = self._spawn_concurrent(update, "index")
+        if (self._index_writing is None or self._index_writing.done()) and index_writer.poll():
+            self._index_writing = self._spawn_concurrent(index_writer.run, "stream index")
+        has_room = core.free_bytes >= self._settings.journal_file_bytes
+        return await pager.step(is_reclaiming=core.store.reclaiming, has_room=has_room)
 
     async def _rest(self) -> None:
         """Pause the housekeeping of an idle unit, and skip a few passes if nothing changes."""

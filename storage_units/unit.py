@@ -130,6 +130,9 @@ _INDEX_WAITERS_MAX = 256
 _FOLLOWER_US = 30
 """Estimated cost of serving one woken Read in Python, without its entries."""
 
+_CONCURRENT_TYPES = frozenset((Ping, Pong, MeasureLinks, GetFeatures, FindEmpty))
+"""Messages that change nothing in the store, and need no consistent view of it."""
+
 Handler = Callable[[Any, Address, float], list[Effect]]
 """Handler of one message type. Takes the message, its sender and the current time."""
 
@@ -168,7 +171,8 @@ class StorageUnit:
         scheduler.run_job = loads.with_index
         index = self.stream_index = PostingIndex(store, settings, log, native)
         parts = native or memory
-        self._concurrently = parts.ConcurrentSection()
+        self.concurrently = parts.ConcurrentSection()
+        """The context in which the store is read without pausing the fast path."""
         reducer = parts.EntryReducer(settings.cache_bytes_max // 2)
         context = UnitContext(
             store.unit_state, store, index, scheduler, loads, settings, log, reducer
@@ -361,9 +365,9 @@ class StorageUnit:
         if handler is None:
             # A late reply, or a misdirected message.
             return []
-        if isinstance(message, Ping | Pong):
-            # These need none of the fast path's state, and so do not pause it.
-            return handler(message, sender, now)
+        if type(message) in _CONCURRENT_TYPES:
+            with self.concurrently:
+                return handler(message, sender, now)
         if isinstance(message, Probe) and self._is_routine(message, sender):
             return self._handle_routine_probe(message, sender, now)
         self._begin_event()
@@ -391,15 +395,10 @@ class StorageUnit:
 
     def _handle_routine_probe(self, probe: Probe, sender: Address, now: float) -> list[Effect]:
         """Answer a probe without pausing the fast path: rule `probes-run-concurrently`."""
-        with self._concurrently:
+        with self.concurrently:
             if self._fast_path is not None and self._store.has_trim_room():
                 self._fast_path.raise_marks(probe.closed_until, probe.window_end)
-            effects = self._dispatch_control(probe, sender, now)
-        if self._store.closed_due:
-            # The fast path must leave the next entry to Python.
-            self._begin_event()
-            return self._finish_event(effects, now)
-        return effects
+            return self._dispatch_control(probe, sender, now)
 
     def fetched(self, ticket: int, data: bytes | None, now: float) -> list[Effect]:
         """Handle the result of a `Fetch`; `data` is None if the read failed."""
@@ -432,17 +431,24 @@ class StorageUnit:
 
     def maintain(self, now: float) -> list[Effect]:
         """Process finished journal files and detect idleness. Call a few times per second."""
+        store, journal = self._store, self._store.journal
+        with self.concurrently:
+            commits = journal.commits_done
+            self.idle = not journal.dirty and commits == self._commits_at_maintenance
+            has_work = self.idle or store.closed_due or store.files.has_finished_or_dead
+        self._successor_monitor.set_idle(self.idle)
+        self._commits_at_maintenance = commits
+        if not (has_work or journal.spare_pool.replaces_recycled):
+            return []
         self._begin_event()
         self._scrubber.purge.advance()
-        self._store.files.drain_finished()
-        self._store.release_dead()
-        journal = self._store.journal
-        self.idle = not journal.dirty and journal.commits_done == self._commits_at_maintenance
+        store.files.drain_finished()
+        store.release_dead()
+        if store.closed_due:
+            store.record_closed()
         if self.idle:
             # No append will carry the pending confirmations, so journal them on their own.
-            self._store.record_confirmed()
-        self._successor_monitor.set_idle(self.idle)
-        self._commits_at_maintenance = journal.commits_done
+            store.record_confirmed()
         return self._finish_event([], now)
 
     def _step_deadline(self) -> float | None:

@@ -304,6 +304,11 @@ class Journal:
         """Return True if `serial` is in `live`."""
         return serial in self._live.files
 
+    @property
+    def has_finished(self) -> bool:
+        """True if `drain_finished` would return any file."""
+        return bool(self._finished)
+
     def drain_finished(self) -> list[int]:
         """Return the serials of the files that became finished and durable since the last call."""
         finished, self._finished = self._finished, []

@@ -223,6 +223,8 @@ class Committer:
             await_commits: Arranges another call once that many commits are done.
         """
         journal = self._journal
+        # The thread hands over once it is idle, and `work` then sets the timer again.
+        self._cancel_mark()
         with self.concurrently:
             while self._deferred:
                 needed = self._deferred[0][0]
@@ -256,8 +258,7 @@ class Committer:
         self._busy = True
         self._started_at = self._loop.time()
         if self._mark_timer is not None:
-            self._mark_timer.cancel()
-            self._mark_timer = None
+            self._cancel_mark()
         if self._worker.run(operations, lambda: self._guarded(self._done)):
             self._committed()
 
@@ -288,15 +289,17 @@ class Committer:
             self._release(send)
 
     def _schedule_mark(self) -> None:
-        with self.concurrently:
-            done = self._journal.commits_done
+        done = self._journal.commits_done
         self._mark_timer = self._loop.call_later(MARK_IDLE_S, lambda: self._mark_due(done))
+
+    def _cancel_mark(self) -> None:
+        if self._mark_timer is not None:
+            self._mark_timer.cancel()
+            self._mark_timer = None
 
     def _mark_due(self, done: int) -> None:
         self._mark_timer = None
-        with self.concurrently:
-            is_idle = done == self._journal.commits_done and not self._journal.committing
-        if is_idle:
+        if done == self._journal.commits_done and not self._journal.committing:
             self._guarded(self._mark)
         else:
             # The fast path has committed in the meantime.

@@ -8,14 +8,46 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Callable
+import types
+from collections.abc import Callable, Coroutine, Generator
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from corfu.runtime.sockets import is_readable
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import DataPathThread, FastPathHandler
+
+
+T = TypeVar("T")
+
+
+async def run_concurrently(
+    section: AbstractContextManager[None], work: Callable[[], Coroutine[Any, Any, T]]
+) -> T:
+    """Run a coroutine function in a concurrent section, which it leaves during each await.
+
+    Rule `background-work-runs-concurrently`: the thread may store entries between any two calls.
+    """
+    return await _in_steps(section, work())
+
+
+@types.coroutine
+def _in_steps(
+    section: AbstractContextManager[None], work: Coroutine[Any, Any, T]
+) -> Generator[Any, Any, T]:
+    resume: Callable[[], Any] = partial(work.send, None)
+    while True:
+        try:
+            with section:
+                awaited = resume()
+        except StopIteration as end:
+            return cast("T", end.value)
+        try:
+            resume = partial(work.send, (yield awaited))
+        except BaseException as error:  # noqa: BLE001 - passed on to the coroutine
+            resume = partial(work.throw, error)
 
 
 class DataPath:

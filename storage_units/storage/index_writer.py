@@ -53,7 +53,7 @@ _MERGED_NAME = f"{POSTINGS_PREFIX}merged.tmp"
 """Names of files that are being written. The recovery of every version removes them."""
 
 STEP_PAUSE_S = 0.001
-"""Pause between two steps that use the fast path's state, during which the fast path may use it."""
+"""Pause between two steps of building an index, in which the event loop handles requests."""
 
 _STEP_POSTINGS = 1 << 13
 """Postings that one step sorts."""
@@ -481,8 +481,6 @@ class IndexWriter:
             parts, rest = [], offsets
             while rest:
                 await self._clock.sleep(0 if self._owner.idle else STEP_PAUSE_S)
-                if offsets.start < buffer.start:
-                    return False
                 part = first_offsets(buffer, rest[:length], step_postings, section)
                 rest = rest[len(part) :]
                 postings = buffer.encode(part.start, min(part.stop, offsets[-1] + 1), section)
@@ -490,6 +488,9 @@ class IndexWriter:
                 if has_totals:
                     index = self._store.index
                     totals.append(buffer.totals(index, part.start, part.stop, part.step))
+                # Checked last, because the fast path may drop postings at any time.
+                if offsets.start < buffer.start:
+                    return False
             writes += await self._merge_postings(_NEW_NAME, encoder, parts)
         merged_totals = await self._merge_totals(totals)
         self._check_room(encoder.position + len(merged_totals))

@@ -108,16 +108,24 @@ class JournalFiles:
         The trim mark or replacement record that made a file unused was appended earlier. The
         journal frees the file only after both that record and the release are committed.
         """
-        self._empty.update(self._index.take_emptied())
-        # Files that are unfinished or pinned by a doubt stay in the set for the next call.
-        self._empty = {serial for serial in self._empty if not self._index.live_in(serial)}
-        dead = sorted(
-            serial for serial in self._empty & self._finished if not self._damage.pins_file(serial)
-        )
+        dead = self._find_dead()
         for serial in dead:
             self._unindexed.pop(serial, None)
             self.release(serial)
         return len(dead)
+
+    def _find_dead(self) -> list[int]:
+        self._empty.update(self._index.take_emptied())
+        # Files that are unfinished or pinned by a doubt stay in the set for the next call.
+        self._empty = {serial for serial in self._empty if not self._index.live_in(serial)}
+        return sorted(
+            serial for serial in self._empty & self._finished if not self._damage.pins_file(serial)
+        )
+
+    @property
+    def has_finished_or_dead(self) -> bool:
+        """True if `drain_finished` or `release_dead` has work."""
+        return self._journal.has_finished or bool(self._find_dead())
 
     def release(self, serial: int) -> None:
         """Release a finished journal file."""

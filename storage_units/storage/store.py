@@ -59,7 +59,7 @@ _RECLAIM_BLOCKS = 8
 """Index blocks dropped per step after a trim: about 6 ms of work in Python."""
 
 _CLOSED_EVERY = 4096
-"""`closed_until` is journalled, along with other records, whenever it has risen by this much."""
+"""`closed_until` is journalled whenever it has risen by this much."""
 
 _SIXTEENTHS_KEPT_FREE = {Reserve.STATE: 8, Reserve.TRIM: 4}
 """How much of the last journal file an entry with a `Reserve` must leave free."""
@@ -551,7 +551,7 @@ class Store:
 
     @property
     def closed_due(self) -> bool:
-        """True if `closed_until` will be journalled along with the next value."""
+        """True if `closed_until` has risen enough for `record_closed` to shorten a recovery."""
         return self.unit_state.closed_until - self._closed_recorded >= _CLOSED_EVERY
 
     @property
@@ -599,11 +599,9 @@ class Store:
             self.index.set(offset, 0)
 
     def _record_lazily(self) -> None:
-        """Add optional records that shorten recovery to a commit that is needed anyway."""
+        """Add the pending confirmations to a commit that is needed anyway."""
         if self.tentative.flushed_commit != self.journal.commits_begun:
             self.record_confirmed()
-        if self.closed_due:
-            self.record_closed()
 
     def record_closed(self) -> None:
         """Journal `closed_until`, if it has risen and there is room."""

@@ -75,6 +75,15 @@ impl<T> Shared<T> {
         step(&mut value.expect("the value is neither in use nor poisoned by a panic"))
     }
 
+    /// Like `with`, but pauses the data-path thread even in a concurrent section. Use it for a
+    /// change that must not fall between two accesses for one request.
+    pub fn with_paused<R>(&self, step: impl FnOnce(&mut T) -> R) -> R {
+        if let Some(Some(pause)) = self.0.pause.get() {
+            pause();
+        }
+        self.with(step)
+    }
+
     /// Replaces the value and returns the old one, even after a panic.
     pub fn replace(&self, fresh: impl FnOnce(&T) -> T) -> T {
         let mut value = self.0.value.lock().unwrap_or_else(PoisonError::into_inner);

@@ -17,7 +17,7 @@ from corfu.codec import encode, encode_whole
 from corfu.fastpath import native
 from corfu.keys import ClusterKey, Role
 from corfu.link import Link
-from corfu.messages import GetToken, Ping, Probed, Sealed, Written, WrongEpoch
+from corfu.messages import FindEmpty, GetToken, Ping, Probed, Sealed, Written, WrongEpoch
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.disk_worker import ThreadDiskWorker
 from corfu.runtime.endpoint import client_driver, fast_path_endpoint, open_endpoint
@@ -223,11 +223,67 @@ async def test_probes_and_pings_do_not_pause_the_thread(opened):
             probe = Bench(1).probe_message(closed_until=unit.client.sent)
             effects = core.handle(probe, LEADER, now)
             effects += core.handle(Ping(request(), UnitId(2)), LEADER, now)
+            effects += core.handle(FindEmpty(request(), 1, 0, unit.client.sent), LEADER, now)
+            assert effects[-1].message.offsets == ()
             probed = effects[0].message
             assert (probed.local_tail, probed.closed_until) == (unit.client.sent,) * 2
             return unit.thread.is_running
 
         await unit.repeat_until(continues)
+
+
+@pytest.mark.rule("background-work-runs-concurrently")
+async def test_indexes_are_built_without_pausing_the_thread(opened, monkeypatch):
+    async with opened as unit:
+        core, driver, pausing_tasks = unit.process.core, unit.process.driver, set()
+
+        def on_pause():
+            task = asyncio.current_task()
+            pausing_tasks.add(task and task.get_name())
+
+        monkeypatch.setattr(driver, "_loop", NotingCalls(driver._loop, on_pause, driver._guarded))
+        while not (core.store.files.indexed and core.stream_index.files):
+            for _ in range(500):
+                unit.client.send()
+                await unit.client.wait()
+            await unit.ask(Bench(1).probe_message(closed_until=unit.client.sent))
+        assert "housekeeping" in pausing_tasks
+        assert not pausing_tasks & {"index", "stream index", "disk check"}
+
+
+class NotingCalls:
+    """An event loop that reports each `call_soon` of one callback."""
+
+    def __init__(self, loop, report, callback):
+        self._loop, self._report, self._callback = loop, report, callback
+
+    def __getattr__(self, name):
+        return getattr(self._loop, name)
+
+    def call_soon(self, callback, *arguments):
+        if callback == self._callback:
+            self._report()
+        return self._loop.call_soon(callback, *arguments)
+
+
+@pytest.mark.rule("background-work-runs-concurrently")
+async def test_housekeeping_without_work_does_not_pause_the_thread(opened):
+    async with opened as unit:
+
+        def continues():
+            core, now = unit.process.core, unit.process.driver.now()
+            return core.maintain(now) == [] and unit.thread.is_running
+
+        await unit.repeat_until(continues)
+
+
+@pytest.mark.rule("background-work-runs-concurrently")
+async def test_paging_out_pauses_the_thread_in_a_concurrent_section_too(opened):
+    async with opened as unit:
+        await unit.start_thread()
+        with unit.process.core.concurrently:
+            unit.process.core.store.index.page_out(0)
+        assert not unit.thread.is_running
 
 
 async def test_probe_that_waits_for_a_commit_of_the_thread_is_answered(opened):

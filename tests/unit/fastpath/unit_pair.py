@@ -80,6 +80,8 @@ class Process:
     def holds(self) -> object:
         """Return the unit's state on disk and in memory."""
         self._run(self.bench.unit.maintain(self.now))
+        # An event collects the fast path's changes, which housekeeping without work does not.
+        self._run(self.bench.unit.work(self.now))
         store, disk = self.bench.unit.store, self.bench.disk
         tentative = store.tentative
         return (

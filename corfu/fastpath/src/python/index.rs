@@ -35,12 +35,12 @@ impl OffsetIndex {
     }
 
     fn page_out(&self, number: u64) {
-        self.0.with(|index| index.page_out(number));
+        self.0.with_paused(|index| index.page_out(number));
     }
 
     fn page_in(&self, py: Python<'_>, number: u64, cells: &Bound<'_, PyAny>) -> PyResult<()> {
         let cells = column(py, cells)?;
-        self.0.with(|index| index.page_in(number, cells.into()));
+        self.0.with_paused(|index| index.page_in(number, cells.into()));
         Ok(())
     }
 

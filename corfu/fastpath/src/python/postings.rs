@@ -45,12 +45,12 @@ impl PostingBuffer {
     }
 
     fn totals(&self, index: &OffsetIndex, start: u64, end: u64, step: u64) -> Vec<u8> {
-        index.0.with(|index| self.0.with(|buffer| buffer.totals(index, start, end, step)))
+        postings::add_up(self.0.with(|buffer| buffer.counts(start, end, step)), &index.0)
     }
 
     #[pyo3(signature = (start, end, section = (0, 255)))]
     fn encode(&self, start: u64, end: u64, section: postings::Section) -> Vec<u8> {
-        self.0.with(|buffer| buffer.encode(start, end, section))
+        postings::encode_postings(self.0.with(|buffer| buffer.copy(start, end, section)))
     }
 }
 

@@ -7,6 +7,7 @@ use std::collections::vec_deque::Iter;
 use super::index::{DAMAGED, DATA, OffsetIndex, STATE_MASK};
 use super::terms::entry_terms;
 use super::totals::{Count, count_entry, encode_totals};
+use crate::shared::Shared;
 
 const OFFSET_BITS: u32 = 24;
 const SPAN_MAX: u64 = 1 << OFFSET_BITS;
@@ -117,13 +118,10 @@ impl PostingBuffer {
         self.counts.partition_point(|each| each.0 < offset)
     }
 
-    /// Returns the encoded totals of every `step`-th offset in `[start, end)` that holds an entry.
-    pub fn totals(&self, index: &OffsetIndex, start: u64, end: u64, step: u64) -> Vec<u8> {
-        let has_entry =
-            |at| index.is_paged_out(at) || matches!(index.get(at) & STATE_MASK, DATA | DAMAGED);
+    /// Returns the counts of every `step`-th offset in `[start, end)`.
+    pub fn counts(&self, start: u64, end: u64, step: u64) -> Vec<(u64, Count)> {
         let within = self.counts.range(self.counts_below(start)..self.counts_below(end.max(start)));
-        let own = within.filter(|(at, _)| (at - start).is_multiple_of(step) && has_entry(*at));
-        encode_totals(own.map(|&(at, count)| (count, at, at)).collect())
+        within.filter(|(at, _)| (at - start).is_multiple_of(step)).copied().collect()
     }
 
     /// Adds the postings of an entry that arrived after a later one.
@@ -191,15 +189,11 @@ impl PostingBuffer {
         &self.partitions[partition_of(u64::from(low) << 32)..=partition_of(u64::from(high) << 32)]
     }
 
-    /// Returns a section's sorted postings in `[start, end)`, with offsets relative to `start`.
-    pub fn encode(&self, start: u64, end: u64, section: Section) -> Vec<u8> {
-        let mut encoded = Vec::with_capacity(8 * self.count(start, end, section));
-        for queue in self.section(section) {
-            let relative = |each: &u64| each & !OFFSET_MASK | distance(start, *each);
-            let postings: Vec<u64> = self.within(queue, start, end).map(relative).collect();
-            append_sorted(postings, &mut encoded);
-        }
-        encoded
+    /// Returns a section's postings in `[start, end)` by partition, with offsets relative to `start`.
+    pub fn copy(&self, start: u64, end: u64, section: Section) -> Vec<Vec<u64>> {
+        let relative = |each: &u64| each & !OFFSET_MASK | distance(start, *each);
+        let queues = self.section(section).iter();
+        queues.map(|queue| self.within(queue, start, end).map(relative).collect()).collect()
     }
 
     fn offsets_by_partition(
@@ -220,6 +214,25 @@ impl PostingBuffer {
             |at| queue.partition_point(|each| self.start + distance(self.start, *each) < at);
         queue.range(place(start)..place(end.max(start)))
     }
+}
+
+/// Sorts and encodes the result of `PostingBuffer::copy`. Appends need not wait for this.
+pub fn encode_postings(partitions: Vec<Vec<u64>>) -> Vec<u8> {
+    let mut encoded = Vec::with_capacity(8 * partitions.iter().map(Vec::len).sum::<usize>());
+    for postings in partitions {
+        append_sorted(postings, &mut encoded);
+    }
+    encoded
+}
+
+/// Returns the encoded totals of those of `PostingBuffer::counts` whose offsets hold an entry.
+pub fn add_up(counts: Vec<(u64, Count)>, index: &Shared<OffsetIndex>) -> Vec<u8> {
+    // Each lookup takes the lock again, so that no append waits for all of them.
+    let has_entry = |at| {
+        index.with(|it| it.is_paged_out(at) || matches!(it.get(at) & STATE_MASK, DATA | DAMAGED))
+    };
+    let own = counts.into_iter().filter(|(at, _)| has_entry(*at));
+    encode_totals(own.map(|(at, count)| (count, at, at)).collect())
 }
 
 /// Adds each part's number to its postings, and returns those from `low` to `high`, sorted.
