@@ -12,16 +12,22 @@ use std::time::{Duration, Instant};
 /// A wait polls for at most this long. Beyond that, a wake-up adds little to it.
 const POLL_MAX: Duration = Duration::from_millis(1);
 
-/// Both ways are compared by the total of this many waits.
-const ROUND_WAITS: u32 = 32;
+/// Each way is timed in rounds of this many waits.
+const ROUND_WAITS: usize = 32;
 
-/// Polling helps if its waits take at most this fraction of the time of the others.
-const GAIN_MIN: f64 = 0.9;
+/// Polling helps if its median is at most this fraction of the other median.
+const GAIN_MIN: f64 = 0.95;
+
+/// Its median must also be below all but this many of the other waits, so that it is no chance.
+const SHORTER_WAITS_MAX: usize = 11;
+
+/// A way has lost once its waits have taken this many times as long as the other's, in total.
+const LOSS_MAX: u32 = 2;
 
 /// The other way is adopted after winning this many trials in a row, which chance rarely does.
 const WINS_MIN: u32 = 3;
 
-/// The number of rounds between two trials of the other way doubles up to this, while it loses.
+/// The number of rounds between two trials of the other way grows up to this, while it loses.
 const ROUNDS_MAX: u32 = 256;
 
 /// Longer waits count as this long, so that a pause between two bursts decides nothing.
@@ -32,16 +38,37 @@ const COUNTED_MAX: Duration = Duration::from_millis(4);
 static HAS_SPARE_CPU: LazyLock<bool> =
     LazyLock::new(|| thread::available_parallelism().map_or(1, NonZero::get) > 1);
 
+/// The durations of some consecutive waits.
+#[derive(Clone, Debug, Default)]
+struct Round {
+    waits: Vec<Duration>,
+    total: Duration,
+}
+
+impl Round {
+    /// Returns true if these waits, which polled, were shorter than others, which slept.
+    ///
+    /// Medians decide, because a few delays of any cause outweigh the gain in a total.
+    fn beats(mut self, mut sleeping: Self) -> bool {
+        let median = self.nth(self.waits.len() / 2);
+        self.total <= LOSS_MAX * sleeping.total
+            && (sleeping.waits.len() < ROUND_WAITS
+                || median <= sleeping.nth(ROUND_WAITS / 2).mul_f64(GAIN_MIN)
+                    && median <= sleeping.nth(SHORTER_WAITS_MAX))
+    }
+
+    fn nth(&mut self, rank: usize) -> Duration {
+        *self.waits.select_nth_unstable(rank).1
+    }
+}
+
 /// Decides from the durations of waits whether the next one polls.
 #[derive(Clone, Debug, Default)]
 struct Policy {
     prefers_polling: bool,
-    /// During a trial of the other way: the total of the round before it.
-    usual_total: Option<Duration>,
-    total: Duration,
-    waits: u32,
-    /// The number of waits in this round that polling would have covered.
-    short_waits: u32,
+    /// During a trial of the other way: the round before it.
+    usual: Option<Round>,
+    round: Round,
     rounds: u32,
     rounds_between_trials: u32,
     wins: u32,
@@ -49,41 +76,37 @@ struct Policy {
 
 impl Policy {
     fn polls(&self) -> bool {
-        self.prefers_polling != self.usual_total.is_some()
+        self.prefers_polling != self.usual.is_some()
     }
 
     fn record(&mut self, waited: Duration) {
-        self.total += waited.min(COUNTED_MAX);
-        self.waits += 1;
-        self.short_waits += u32::from(waited <= POLL_MAX);
-        let has_lost = self.usual_total.is_some_and(|usual| self.total > usual.div_f64(GAIN_MIN));
-        if self.waits == ROUND_WAITS || has_lost {
+        let round = &mut self.round;
+        round.total += waited.min(COUNTED_MAX);
+        round.waits.push(waited);
+        let has_lost = self.usual.as_ref().is_some_and(|it| round.total > LOSS_MAX * it.total);
+        if round.waits.len() == ROUND_WAITS || has_lost {
             self.end_round();
         }
     }
 
     fn end_round(&mut self) {
-        let are_short = 2 * self.short_waits > self.waits;
-        let total = std::mem::take(&mut self.total);
-        (self.waits, self.short_waits) = (0, 0);
-        if let Some(usual) = self.usual_total.take() {
-            self.end_trial(usual, total);
-        } else if !are_short {
+        let mut round = std::mem::take(&mut self.round);
+        if let Some(usual) = self.usual.take() {
+            self.end_trial(usual, round);
+        } else if round.nth(ROUND_WAITS / 2) > POLL_MAX {
             *self = Self::default();
         } else if self.rounds >= self.rounds_between_trials {
-            (self.usual_total, self.rounds) = (Some(total), 0);
+            (self.usual, self.rounds) = (Some(round), 0);
         } else {
             self.rounds += 1;
         }
     }
 
-    fn end_trial(&mut self, usual: Duration, trial: Duration) {
-        let (polling, sleeping) =
-            if self.prefers_polling { (usual, trial) } else { (trial, usual) };
-        let helps = polling <= sleeping.mul_f64(GAIN_MIN);
+    fn end_trial(&mut self, usual: Round, trial: Round) {
+        let helps = if self.prefers_polling { usual.beats(trial) } else { trial.beats(usual) };
         if helps == self.prefers_polling {
             self.wins = 0;
-            self.rounds_between_trials = (2 * self.rounds_between_trials + 1).min(ROUNDS_MAX);
+            self.rounds_between_trials = (4 * self.rounds_between_trials + 3).min(ROUNDS_MAX);
         } else if self.wins + 1 < WINS_MIN {
             // The next trial follows after one round.
             (self.wins, self.rounds) = (self.wins + 1, self.rounds_between_trials);
@@ -132,9 +155,13 @@ impl Poller {
 
     /// Polls for at most `most`.
     pub fn poll<const N: usize>(&self, descriptors: &[RawFd; N], most: Duration) -> Polled {
+        self.poll_with(|| is_readable(descriptors, Duration::ZERO), most)
+    }
+
+    fn poll_with(&self, mut has_input: impl FnMut() -> bool, most: Duration) -> Polled {
         let Some(began) = self.began.filter(|_| self.polls()) else { return Polled::Over };
         let until = Instant::now() + most;
-        while !is_readable(descriptors, Duration::ZERO) {
+        while !has_input() {
             match Instant::now() {
                 now if now >= began + POLL_MAX => return Polled::Over,
                 now if now >= until => return Polled::Pending,
@@ -147,8 +174,13 @@ impl Poller {
 
     /// Makes a whole wait: until a descriptor is readable, a signal arrives or the timeout passes.
     pub fn wait<const N: usize>(&mut self, descriptors: &[RawFd; N], timeout: Duration) {
-        if !(self.begin() && self.poll(descriptors, POLL_MAX) == Polled::Readable) {
-            is_readable(descriptors, timeout);
+        self.wait_with(|blocks| is_readable(descriptors, timeout * u32::from(blocks)));
+    }
+
+    /// Like `wait`. `has_input` gets true if it should sleep until it has input.
+    pub fn wait_with(&mut self, mut has_input: impl FnMut(bool) -> bool) {
+        if !(self.begin() && self.poll_with(|| has_input(false), POLL_MAX) == Polled::Readable) {
+            has_input(true);
         }
         self.end();
     }
@@ -191,7 +223,17 @@ mod tests {
 
     #[test]
     fn polling_is_only_tried_where_it_gains_little() {
-        assert!(polled(&mut Policy::default(), 50_000, fixed(190, 200)) < 0.01);
+        assert!(polled(&mut Policy::default(), 50_000, fixed(195, 200)) < 0.01);
+    }
+
+    #[test]
+    fn occasional_long_waits_do_not_hide_the_gain() {
+        let mut waits = 0;
+        let noisy = |polls| {
+            waits += 1;
+            (if polls { 220 } else { 260 }) + if waits % 41 == 0 { 3000 } else { 0 }
+        };
+        assert!(polled(&mut Policy::default(), 50_000, noisy) > 0.98);
     }
 
     #[test]
