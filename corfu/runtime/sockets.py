@@ -137,14 +137,16 @@ def send_probes(sock: socket.socket, to: Address, segments: list[bytes], single:
     """See `Datagrams`. An error loses the probes, which is what the prober must observe."""
     if not is_destination(to, sock.family):
         return
+    # A data-path thread makes its socket block.
+    flags, address = socket.MSG_DONTWAIT, (to.host, to.port)
     try:
-        sock.sendmsg(segments, [gso_control_message(len(segments[0]))], 0, (to.host, to.port))
+        sock.sendmsg(segments, [gso_control_message(len(segments[0]))], flags, address)
     except OSError as error:
         if error.errno not in GSO_FAILURE_ERRNOS:
             # A full buffer is no evidence about segmentation, so the whole round is left out.
             return
     with suppress(OSError):
-        sock.sendto(single, (to.host, to.port))
+        sock.sendto(single, flags, address)
 
 
 def source_towards(to: Address) -> str | None:

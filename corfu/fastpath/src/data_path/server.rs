@@ -4,7 +4,9 @@
 //! Python can handle, it hands the state over, so that no later request overtakes that one.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::fd::{AsRawFd, RawFd};
+use std::mem::ManuallyDrop;
+use std::net::UdpSocket;
+use std::os::fd::{AsRawFd, FromRawFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,7 +15,7 @@ use std::time::Duration;
 use crate::data_path::ownership::{Owner, Ownership};
 use crate::link::endpoint::{Endpoint, PARTS_MAX, STREAK_GAP_S_MAX};
 use crate::link::handler::FastPathHandler;
-use crate::link::socket::Socket;
+use crate::link::socket::{Socket, receive_into};
 use crate::polling::Poller;
 
 /// The data path hands over when this many messages wait for Python. Each keeps a receive buffer.
@@ -45,7 +47,7 @@ pub struct DataPath {
     ownership: Ownership<Resources>,
     endpoint: Arc<Mutex<Endpoint>>,
     descriptor: RawFd,
-    /// A byte in one direction wakes the event loop, and in the other ends `run`.
+    /// A byte from the thread's end wakes the event loop.
     loop_end: UnixStream,
     thread_end: UnixStream,
     /// The event loop is woken once this many commits are done.
@@ -66,6 +68,7 @@ impl DataPath {
         loop_end.set_nonblocking(true)?;
         thread_end.set_nonblocking(true)?;
         let descriptor = socket.descriptor();
+        view(descriptor).set_read_timeout(Some(Duration::from_secs_f64(STREAK_GAP_S_MAX)))?;
         let ownership = Ownership::new(Resources { socket, handler: None });
         let awaited_commits = AtomicU64::new(u64::MAX);
         Ok(Self {
@@ -107,8 +110,11 @@ impl DataPath {
     }
 
     /// Lets the threads run a handler. The event loop must be the owner.
-    pub fn give(&self, handler: SharedHandler) {
+    pub fn give(&self, handler: SharedHandler) -> io::Result<()> {
+        // uvloop reverts this whenever it begins to watch the socket.
+        view(self.descriptor).set_nonblocking(false)?;
         self.ownership.give(|resources| resources.handler = Some(handler));
+        Ok(())
     }
 
     /// Wakes the event loop once `count` commits are done. It may miss one that ends during the call.
@@ -116,20 +122,51 @@ impl DataPath {
         self.awaited_commits.store(count, SeqCst);
     }
 
-    /// Takes the state permanently, and ends `run`.
-    pub fn close(&self) -> io::Result<()> {
-        self.ownership.close();
-        ignoring_would_block((&self.loop_end).write(&[0]))
+    /// Takes the state permanently, and ends `run`. The socket must not be read afterwards.
+    pub fn close(&self) {
+        if self.ownership.close().is_some() {
+            // SAFETY: the descriptor is open until `run` has ended. The call wakes a receive,
+            // although it reports that the socket is not connected.
+            unsafe { libc::shutdown(self.descriptor, libc::SHUT_RD) };
+        }
     }
 
     /// Handles the socket's datagrams whenever the threads are the owner, until `close`.
     pub fn run(&self) {
         let mut poller = Poller::default();
-        let descriptors = [self.descriptor, self.thread_end.as_raw_fd()];
         while self.ownership.wait() {
-            poller.wait(&descriptors, Duration::from_secs_f64(STREAK_GAP_S_MAX));
-            self.step(|handler, socket| self.receive(handler, socket));
+            let has_input = self.wait_for_input(&mut poller);
+            if !self.step(|handler, socket| self.receive(handler, socket)) && has_input {
+                self.wake_event_loop();
+            }
         }
+    }
+
+    /// Returns true once the endpoint has a datagram, or false after a timeout or a signal.
+    ///
+    /// One blocking receive takes less time than `poll` and a receive. It cannot be interrupted, so
+    /// it may also take one datagram after the event loop has become the owner.
+    fn wait_for_input(&self, poller: &mut Poller) -> bool {
+        let mut endpoint = locked(&self.endpoint);
+        if endpoint.has_input() {
+            return true;
+        }
+        let (mut data, mut sender) = (endpoint.buffer(), None);
+        drop(endpoint);
+        poller.wait_with(|blocks| {
+            let flags = if blocks { 0 } else { libc::MSG_DONTWAIT };
+            sender = receive_into(self.descriptor, &mut data, flags).ok();
+            sender.is_some()
+        });
+        match sender {
+            Some(sender) => locked(&self.endpoint).receive_buffer(data, sender),
+            None => locked(&self.endpoint).recycle(data),
+        }
+        sender.is_some()
+    }
+
+    fn wake_event_loop(&self) {
+        ignoring_would_block((&self.thread_end).write(&[0])).expect("both ends stay open");
     }
 
     /// Completes the commit that the disk thread has made durable. Returns false if the event loop
@@ -167,14 +204,14 @@ impl DataPath {
             })
         });
         if has_events || next == Some(Owner::EventLoop) {
-            ignoring_would_block((&self.thread_end).write(&[0])).expect("both ends stay open");
+            self.wake_event_loop();
         }
         next.is_some()
     }
 
     fn receive(&self, handler: &mut dyn FastPathHandler, socket: &mut Socket) -> io::Result<Owner> {
         let mut endpoint = locked(&self.endpoint);
-        socket.receive(&mut endpoint);
+        socket.receive_batch(&mut endpoint, 1);
         for parts in 1.. {
             let now = (self.clock)();
             while let Some(declined) = endpoint.next(Some(handler), now) {
@@ -216,6 +253,12 @@ impl DataPath {
         let reached = |awaited| (awaited <= commits_done).then_some(u64::MAX);
         self.awaited_commits.fetch_update(SeqCst, SeqCst, reached).is_ok()
     }
+}
+
+/// Returns a view of an open socket, through which its options are set.
+fn view(descriptor: RawFd) -> ManuallyDrop<UdpSocket> {
+    // SAFETY: the caller's descriptor is open, and the view never closes it.
+    ManuallyDrop::new(unsafe { UdpSocket::from_raw_fd(descriptor) })
 }
 
 /// A full stream has an unread event already, and an empty one has none to clear.

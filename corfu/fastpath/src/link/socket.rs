@@ -55,7 +55,7 @@ pub struct Counters {
     pub blocked: u64,
 }
 
-/// A bound, non-blocking socket. The descriptor must stay open while this is in use.
+/// A bound socket, on which no method blocks. The descriptor must stay open while this is in use.
 pub struct Socket {
     /// Socket counters.
     pub counters: Counters,
@@ -100,11 +100,18 @@ impl Socket {
     /// Receives pending datagrams into an endpoint, up to the limits of one call.
     pub fn receive(&mut self, endpoint: &mut Endpoint) {
         if self.single_receives > 0 {
-            self.single_receives -= 1;
             self.receive_one(endpoint);
+        }
+        self.receive_batch(endpoint, 0);
+    }
+
+    /// Like `receive`, after the caller has received `buffers` itself.
+    pub fn receive_batch(&mut self, endpoint: &mut Endpoint, mut buffers: usize) {
+        if self.single_receives > 0 {
+            self.single_receives -= 1;
             return;
         }
-        let (mut buffers, mut bytes) = (0, 0);
+        let mut bytes = 0;
         while buffers < TURN_BUFFERS && bytes < TURN_BYTES {
             let most = if self.is_bulk { BULK_BUFFERS } else { CALL_BUFFERS };
             let (count, length) = self.receive_some(endpoint, most);
@@ -133,27 +140,15 @@ impl Socket {
 
     fn receive_one(&mut self, endpoint: &mut Endpoint) {
         let mut data = endpoint.buffer();
-        // SAFETY: all zeros is a valid value of this C struct.
-        let mut sender: libc::sockaddr_storage = unsafe { mem::zeroed() };
-        let mut sender_length = size_of::<libc::sockaddr_storage>() as libc::socklen_t;
-        // SAFETY: the buffer and the address storage have the lengths that are passed.
-        let got = unsafe {
-            let at = data.spare_capacity_mut().as_mut_ptr().cast();
-            let from = (&raw mut sender).cast();
-            let flags = libc::MSG_DONTWAIT;
-            libc::recvfrom(self.descriptor, at, BUFFER_BYTES, flags, from, &raw mut sender_length)
-        };
-        if got < 0 && Error::last_os_error().kind() != ErrorKind::WouldBlock {
-            self.counters.errors_in += 1;
-        }
-        match address(&sender) {
-            Some(sender) if got >= 0 => {
+        match receive_into(self.descriptor, &mut data, libc::MSG_DONTWAIT) {
+            Ok(sender) => {
                 self.counters.received += 1;
-                // SAFETY: the kernel has written this many bytes.
-                unsafe { data.set_len((got as usize).min(BUFFER_BYTES)) };
                 endpoint.receive_buffer(data, sender);
             }
-            _ => endpoint.recycle(data),
+            Err(error) => {
+                self.counters.errors_in += u64::from(error.kind() != ErrorKind::WouldBlock);
+                endpoint.recycle(data);
+            }
         }
     }
 
@@ -274,6 +269,30 @@ impl Socket {
         }
         self.counters.errors_out += self.backlog.take_errors();
     }
+}
+
+/// Receives into a buffer of `Endpoint::buffer`, with the flags of `recvfrom`. Returns the sender.
+pub fn receive_into(
+    descriptor: RawFd,
+    data: &mut BytesMut,
+    flags: libc::c_int,
+) -> Result<SocketAddr, Error> {
+    assert!(data.is_empty() && data.capacity() >= BUFFER_BYTES);
+    // SAFETY: all zeros is a valid value of this C struct.
+    let mut sender: libc::sockaddr_storage = unsafe { mem::zeroed() };
+    let mut sender_length = size_of::<libc::sockaddr_storage>() as libc::socklen_t;
+    // SAFETY: the buffer and the address storage have the lengths that are passed.
+    let got = unsafe {
+        let at = data.spare_capacity_mut().as_mut_ptr().cast();
+        let from = (&raw mut sender).cast();
+        libc::recvfrom(descriptor, at, BUFFER_BYTES, flags, from, &raw mut sender_length)
+    };
+    let length = usize::try_from(got).map_err(|_| Error::last_os_error())?;
+    // There is no sender after a shutdown.
+    let sender = address(&sender).ok_or(ErrorKind::NotConnected)?;
+    // SAFETY: the kernel has written this many bytes.
+    unsafe { data.set_len(length.min(BUFFER_BYTES)) };
+    Ok(sender)
 }
 
 /// Sends a run as soon as the send buffer has room. Returns the number of datagrams that failed.

@@ -12,6 +12,7 @@ use super::endpoint::{Endpoint, FastPathHandler, Socket};
 use super::panics::caught;
 use crate::data_path::ownership::Owner;
 use crate::data_path::server::{self, Guard, locked};
+use crate::scheduling;
 use crate::shared::{self, Pause};
 
 /// The thread of a data path; see `corfu/fastpath/src/data_path/server.rs`.
@@ -51,6 +52,7 @@ impl DataPathThread {
         let own = Arc::clone(&data_path);
         let thread = thread::Builder::new().name("data-path".into()).spawn(move || {
             shared::begin_concurrent_section();
+            scheduling::run_first();
             own.run();
         })?;
         Ok(Self { data_path, pause, on_pause, failure, thread: Mutex::new(Some(thread)) })
@@ -85,7 +87,7 @@ impl DataPathThread {
         if is_wanted {
             let handler = handler.shared();
             locked(&handler).share_with_thread(&self.pause);
-            self.data_path.give(handler);
+            self.data_path.give(handler)?;
         }
         Ok(is_wanted)
     }
@@ -99,7 +101,7 @@ impl DataPathThread {
     fn close(&self, py: Python<'_>) -> PyResult<()> {
         let (on_pause, thread) = (locked(&self.on_pause).take(), locked(&self.thread).take());
         drop(on_pause);
-        self.data_path.close()?;
+        self.data_path.close();
         py.detach(|| thread.map_or(Ok(()), JoinHandle::join))
             .map_err(|_| io::Error::other("the data-path thread has failed").into())
     }
@@ -137,6 +139,12 @@ fn pausing(
             }
         });
     })
+}
+
+/// See `scheduling::run_last`.
+#[pyfunction]
+pub fn run_last() {
+    scheduling::run_last();
 }
 
 /// A context in which Python uses a data path's state without pausing its thread. Each call of a

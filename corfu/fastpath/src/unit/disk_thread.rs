@@ -13,6 +13,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Instant;
 
 use crate::link::gather::GatherBuffer;
+use crate::scheduling;
 use crate::shared::begin_concurrent_section;
 
 /// Data to write and sync.
@@ -184,6 +185,7 @@ fn work(
     times: &Times,
 ) {
     begin_concurrent_section();
+    scheduling::run_first();
     while let Ok(Some(batch)) = batches.recv() {
         let began = Instant::now();
         let written = write_all_at(&batch.file, &batch.data, batch.position);
