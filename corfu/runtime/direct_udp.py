@@ -28,7 +28,15 @@ from corfu.runtime.sockets import (
 from corfu.types import Address
 
 if TYPE_CHECKING:
-    from corfu.fastpath._native import DiskThread, Endpoint, Fallback, FastPathHandler, ReplyPoller
+    from corfu.fastpath._native import (
+        CallerPath,
+        Client,
+        DiskThread,
+        Endpoint,
+        Fallback,
+        FastPathHandler,
+        ReplyPoller,
+    )
 
 
 class DirectDatagrams:
@@ -52,6 +60,8 @@ class DirectDatagrams:
         self._data_path: DataPath | None = None
         self.poller: ReplyPoller | None = None
         """Polls for the replies to a client's request. It exists after `attach_endpoint`."""
+        self.on_close: Callable[[], None] = _no_op
+        """Called before the socket is closed."""
 
     @property
     def address(self) -> Address:
@@ -176,6 +186,21 @@ class DirectDatagrams:
         )
         return self._data_path
 
+    def new_caller_path(self, client: Client) -> CallerPath:
+        """Return the data path of a blocking log. Close it from `on_close`."""
+        path: CallerPath = self._native.CallerPath(self._socket, self._endpoint, client)
+        return path
+
+    def stop_reading(self) -> None:
+        """Leave the socket to another thread."""
+        self._loop.remove_reader(self.sock)
+
+    def resume_reading(self) -> None:
+        """Read the socket again, and handle what the other thread has declined."""
+        if self.sock.fileno() >= 0:
+            self._loop.add_reader(self.sock, self._read)
+            self._read()
+
     def listen(self, receive: Callable[[bytes, Address], None]) -> None:
         """Start passing every received buffer to `receive`."""
 
@@ -190,6 +215,7 @@ class DirectDatagrams:
     def close(self) -> None:
         """Stop receiving and free the address. May be called twice."""
         if self.sock.fileno() >= 0:
+            self.on_close()
             if self.poller is not None:
                 self.poller.close()
             if self._data_path is not None:
@@ -217,4 +243,4 @@ def _empty_endpoint(native: ModuleType) -> Endpoint:
 
 
 def _no_op() -> None:
-    """Post-receive hook of `listen`, which has no follow-up work."""
+    """Default of the hooks that have no work."""

@@ -429,6 +429,11 @@ class Driver:
         self._after_receive = on_processed
 
     @property
+    def datagrams(self) -> Datagrams:
+        """The socket."""
+        return self._datagrams
+
+    @property
     def poller(self) -> ReplyPoller | None:
         """Polls for replies; None unless the socket is a real one, with the fast path."""
         return self._datagrams.poller if isinstance(self._datagrams, DirectDatagrams) else None

@@ -23,6 +23,7 @@ from corfu.runtime.exit_handlers import at_exit
 from corfu.runtime.lazy_module import LazyModule
 from corfu.scans.arrow import load_pyarrow
 from corfu.streams import GivenHeaders, Stream, StreamRecord, checked_keys
+from corfu.sync.appender import BlockingAppender, new_appender
 from corfu.sync.arrow import ArrowScan
 from corfu.sync.iterators import blocking, resolved_start
 from corfu.sync.submitter import Submitter
@@ -80,8 +81,17 @@ class SyncLog:
             self._thread.ask_loop,
         )
         self._thread.before_call = self._submitter.flush
+        self._appender: BlockingAppender | None = None
         self._bind_fast_path(self, None)
         _open_logs.add(self)
+        if not traced:
+            try:
+                self._appender = self._thread.wait(
+                    new_appender(self._log, self._thread, self._submitter)
+                )
+            except BaseException:
+                self.close()
+                raise
 
     def _bind_fast_path(self, handle: SyncLog | SyncStream, stream: str | None) -> None:
         """Replace a handle's `submit` with the fast path's, which falls back on it."""
@@ -131,6 +141,9 @@ class SyncLog:
 
     def append(self, data: bytes | str, *, timeout: float | None = None) -> Position:
         """See `Log.append`."""
+        appender = self._appender
+        if appender and (position := appender.try_append(None, data, None, None, None, timeout)):
+            return position
         return self._thread.call(self._log.append(data, timeout=timeout))
 
     def append_many(
@@ -667,6 +680,11 @@ class SyncStream:
         timeout: float | None = None,
     ) -> Position:
         """See `Stream.append`."""
+        appender = self._log._appender if delay is None and unchanged_since is None else None
+        if appender and (
+            position := appender.try_append(self.name, data, key, headers, time, timeout)
+        ):
+            return position
         return self._log._thread.call(
             self._stream.append(
                 data,

@@ -132,6 +132,11 @@ class Submitter:
         submit: Submit = writer.submit_bare if stream is None else writer.submit
         return submit
 
+    def has_records(self) -> bool:
+        """Return False only if the append of every submitted record has begun."""
+        with self._lock:
+            return self._is_polling or bool(self._waiting)
+
     def has_room(self) -> bool:
         """Return True if the unfinished records are fewer bytes than `drain` allows."""
         size = self._bytes_in_flight

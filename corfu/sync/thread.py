@@ -6,12 +6,12 @@ import asyncio
 import concurrent.futures
 import threading
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
 from contextvars import Context
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 from corfu.errors import UsageError
-from corfu.runtime.event_loop import new_precise_loop, shut_down_loop
+from corfu.runtime.event_loop import call_soon_if_open, new_precise_loop, shut_down_loop
 from corfu.runtime.program import process_id
 from corfu.runtime.threads import (
     BackgroundThread,
@@ -35,6 +35,10 @@ class LogThread:
         """The thread that runs the exit handlers, once the program is exiting."""
         self.before_call: Callable[[], None] = lambda: None
         """Called in the event loop before each call starts."""
+        self.after_call: Callable[[], None] = lambda: None
+        """Called in the event loop after each call, before its caller continues."""
+        self.interrupted: set[object] = set()
+        """The calls whose callers have left, until their tasks have ended."""
         self._calls: set[_Call[Any]] = set()
         self._thread_id: int | None = None
         self.loop = new_event_loop(new_precise_loop)
@@ -82,7 +86,7 @@ class LogThread:
 
     def wait(self, work: Coroutine[object, object, T]) -> T:
         """Like `call`, even if the log is closed."""
-        call = _Call(work)
+        call = _Call(work, self.after_call)
         self._calls.add(call)
         try:
             self.loop.call_soon_threadsafe(self._start, call)
@@ -90,8 +94,8 @@ class LogThread:
         except BaseException:
             if not call.is_done:
                 # Usually Ctrl-C. A closed loop has nothing left to cancel.
-                with suppress(RuntimeError):
-                    self.loop.call_soon_threadsafe(call.cancel)
+                self.interrupted.add(call)
+                call_soon_if_open(self.loop, partial(call.cancel, self.interrupted.discard))
             self.block_if_exiting()
             raise
         finally:
@@ -162,12 +166,13 @@ class _Call(Generic[T]):
     `asyncio.run_coroutine_threadsafe` take several times as long.
     """
 
-    __slots__ = ("_error", "_finished", "_result", "_task", "_work", "is_done")
+    __slots__ = ("_after", "_error", "_finished", "_result", "_task", "_work", "is_done")
 
     _result: T
 
-    def __init__(self, work: Coroutine[object, object, T]) -> None:
+    def __init__(self, work: Coroutine[object, object, T], after: Callable[[], None]) -> None:
         self.is_done = False
+        self._after = after
         self._work = work
         self._task: asyncio.Task[None] | None = None
         self._error: BaseException | None = None
@@ -186,11 +191,14 @@ class _Call(Generic[T]):
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         self._task = loop.create_task(self._run())
 
-    def cancel(self) -> None:
-        if self._task is not None:
+    def cancel(self, on_ended: Callable[[object], None]) -> None:
+        if self._task is None:
+            on_ended(self)
+        else:
             self._task.cancel()
             # A task that is cancelled before its first step never awaits the coroutine.
             self._task.add_done_callback(lambda _: self._work.close())
+            self._task.add_done_callback(lambda _: on_ended(self))
 
     def abandon(self) -> None:
         """Fail a call that the event loop has ended without running."""
@@ -209,7 +217,10 @@ class _Call(Generic[T]):
                 self._error = UsageError("the log is closed")
         except BaseException as error:  # noqa: BLE001 - the waiting thread raises it
             self._error = error
-        self._finish()
+        try:
+            self._after()
+        finally:
+            self._finish()
 
     def _finish(self) -> None:
         self.is_done = True

@@ -6,7 +6,7 @@
 //! - `link`: sockets, encryption, frames and message encodings.
 //! - `client`, `sequencer`, `unit`: the `FastPathHandler` of each kind of process, and its state.
 //! - `heartbeats`: the thread that repeats a group member's heartbeats.
-//! - `data_path`, `polling`, `scheduling`: the thread that runs a server's handler, and how it waits.
+//! - `data_path`, `polling`, `scheduling`: the threads that run a handler, and how they wait.
 //! - `entry`, `labels`, `batches`: the formats of entries and of Kafka record batches.
 //! - `compression`, `partial`: their codecs, and entries that are reduced to some records.
 //! - `columns`, `json`: records as Arrow buffers and as JSON text.

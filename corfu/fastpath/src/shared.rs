@@ -65,10 +65,8 @@ impl<T> Shared<T> {
     pub fn with<R>(&self, step: impl FnOnce(&mut T) -> R) -> R {
         let value = match self.0.pause.get() {
             None => self.0.value.try_lock().ok(),
-            Some(pause) => {
-                if let Some(pause) = pause.as_ref().filter(|_| CONCURRENT_SECTIONS.get() == 0) {
-                    pause();
-                }
+            Some(_) => {
+                self.pause();
                 self.0.value.lock().ok()
             }
         };
@@ -84,11 +82,27 @@ impl<T> Shared<T> {
         self.with(step)
     }
 
+    /// Calls `step` unless the value is in use. After a fork, its user may not exist.
+    pub fn with_if_unlocked(&self, step: impl FnOnce(&mut T)) {
+        if let Ok(mut value) = self.0.value.try_lock() {
+            step(&mut value);
+        }
+    }
+
     /// Replaces the value and returns the old one, even after a panic.
     pub fn replace(&self, fresh: impl FnOnce(&T) -> T) -> T {
+        self.pause();
         let mut value = self.0.value.lock().unwrap_or_else(PoisonError::into_inner);
         let fresh = fresh(&value);
         std::mem::replace(&mut value, fresh)
+    }
+
+    fn pause(&self) {
+        if let Some(Some(pause)) = self.0.pause.get()
+            && CONCURRENT_SECTIONS.get() == 0
+        {
+            pause();
+        }
     }
 }
 

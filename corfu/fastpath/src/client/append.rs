@@ -342,6 +342,22 @@ impl<C> Client<C> {
             && self.settings.linger_s <= 0.0
     }
 
+    /// Returns true if nothing is pending, and the next entry would be written at once, to a chain.
+    pub fn is_idle_and_direct(&self) -> bool {
+        let has_calls = self.entries + self.python_load.0 > 0 || !self.queue.is_empty();
+        let is_idle =
+            !has_calls && !self.is_behind && !self.needs_python() && self.unused.is_empty();
+        is_idle
+            && self.knows_leader()
+            && self.relay_route.is_none()
+            && self.settings.linger_s <= 0.0
+    }
+
+    /// Returns the number of entries that can be sent before `refill` must be called.
+    pub fn spare_entries(&self) -> usize {
+        self.ids.len().min((self.requests.end - self.requests.start) as usize / 2)
+    }
+
     /// Returns true if a program may keep submitting without yielding: the queue is below its
     /// limit, and too few full entries are ready to be sent. Calls queued in Python count against
     /// that limit too, so Python decides while `is_behind`.

@@ -59,6 +59,11 @@ pub struct UnusedOffsets {
 }
 
 impl UnusedOffsets {
+    /// Returns true if no offset remains to be filled.
+    pub fn is_empty(&self) -> bool {
+        self.handed_over.is_empty() && self.gathered.is_none() && self.in_flight.is_empty()
+    }
+
     /// Adds a grant. Returns the earlier ones if it does not continue them.
     pub fn gather(&mut self, next: Granted) -> Option<Granted> {
         if let Some(own) = &mut self.gathered

@@ -1,5 +1,6 @@
-//! The thread that takes a server's common requests from the socket to their replies.
+//! Handlers that run outside the event loop: on a server's own thread, or in a blocking append.
 
+pub mod caller;
 pub mod ownership;
 pub mod server;
 

@@ -262,7 +262,7 @@ fn view(descriptor: RawFd) -> ManuallyDrop<UdpSocket> {
 }
 
 /// A full stream has an unread event already, and an empty one has none to clear.
-fn ignoring_would_block(result: io::Result<usize>) -> io::Result<()> {
+pub fn ignoring_would_block(result: io::Result<usize>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() != ErrorKind::WouldBlock => Err(error),
         _ => Ok(()),

@@ -49,8 +49,9 @@ impl DatagramCipher {
         self.with(|own| own.set_server_keys(cluster, &secrets, revoked, required))
     }
 
-    fn close(&self) -> PyResult<()> {
-        self.with(cipher::DatagramCipher::close)
+    /// Closes the cipher after a fork. If another thread was using it, it stays locked instead.
+    fn close(&self) {
+        self.0.with_if_unlocked(cipher::DatagramCipher::close);
     }
 
     fn knows_key(&self, name: &[u8]) -> PyResult<bool> {

@@ -1,5 +1,6 @@
 //! Bindings of the client's append path, for `corfu/client/appends/fast_path.py`.
 
+pub mod caller_path;
 pub mod record_buffer;
 
 use std::collections::VecDeque;
@@ -31,6 +32,7 @@ use crate::client::append::{self, Appended, Handover, Settings, View};
 use crate::client::packing::{Call, Entry, EntrySize, Packed, Records};
 use crate::client::relay::{RelayRoute, SMALL_ENTRY_BYTES_MAX};
 use crate::client::stats::ThroughputCounter;
+use crate::data_path::server::locked;
 use crate::entry::ENTRY_BYTES_MAX;
 use crate::labels::Label;
 use crate::link::outbox::BURST_BYTES_MAX;
@@ -103,6 +105,8 @@ pub struct Client {
     scheduled: AtomicU8,
     /// The unresolved futures of appended calls, with their offsets and record indices.
     unresolved: Mutex<VecDeque<(Py<PyAny>, u64, usize)>>,
+    /// The last offset that a `CallerPath` has appended, until `resolve_completed` reports it.
+    offset_of_caller: Mutex<Option<u64>>,
     stats: Mutex<ThroughputCounter>,
     streams: StreamTable,
     resolve: Py<PyAny>,
@@ -183,6 +187,7 @@ impl Client {
             open: AtomicBool::new(false),
             scheduled: AtomicU8::new(IDLE),
             unresolved: Mutex::default(),
+            offset_of_caller: Mutex::default(),
             stats: Mutex::default(),
             streams: StreamTable::new(py, streams, shapes)?,
             resolve,
@@ -599,7 +604,8 @@ impl Client {
         let (appended, times, queued) = self.with(|appender| {
             (appender.take_appended(), appender.write_times(), !appender.queue.is_empty())
         })?;
-        let last = appended.iter().map(|entry| entry.offset).max();
+        let earlier = locked(&self.offset_of_caller).take();
+        let last = appended.iter().map(|entry| entry.offset).max().max(earlier);
         if !appended.is_empty() {
             self.count(&appended, self.now(py)?);
         }
@@ -975,17 +981,24 @@ impl StreamWriter {
         time: OptionalArg<'_, '_>,
     ) -> Option<(&'a [u8], Label<'a>)> {
         let client = self.client.get();
-        let record = bytes_of(Some(data))?.unwrap_or_default();
-        let label = Label {
-            stream: self.number,
-            key: bytes_of(key)?,
-            headers,
-            time_us: time_us_of(time)?,
-            is_null: data.is_none(),
-        };
+        let (record, label) = labelled(self.number, data, key, headers, time)?;
         let fits = EntrySize::default().with(record, Some(&label)).fits(client.bytes_target);
         (fits && client.is_open_here()).then_some((record, label))
     }
+}
+
+/// Returns a record's bytes and label, or None if Python must validate an argument.
+#[inline(always)]
+fn labelled<'a>(
+    stream: u32,
+    data: &'a Bound<'_, PyAny>,
+    key: OptionalArg<'a, '_>,
+    headers: &'a [u8],
+    time: OptionalArg<'_, '_>,
+) -> Option<(&'a [u8], Label<'a>)> {
+    let record = bytes_of(Some(data))?.unwrap_or_default();
+    let (key, time_us) = (bytes_of(key)?, time_us_of(time)?);
+    Some((record, Label { stream, key, headers, time_us, is_null: data.is_none() }))
 }
 
 fn one_record(record: &[u8], label: Option<&Label<'_>>) -> Records {

@@ -44,7 +44,7 @@ impl DataPathThread {
         let data_path = Arc::new(data_path);
         let on_pause = Arc::new(Mutex::new(Some(on_pause)));
         let pause = pausing(Arc::clone(&data_path), Arc::clone(&on_pause), Arc::clone(&failure));
-        endpoint.share_with_thread(Arc::clone(&data_path), Arc::clone(&pause));
+        endpoint.share_with_thread(Some(Arc::clone(&data_path)), Arc::clone(&pause));
         if let Some(disk_thread) = disk_thread {
             let data_path = Arc::clone(&data_path);
             disk_thread.complete_with(Box::new(move || data_path.complete_commit()));
@@ -114,7 +114,8 @@ impl DataPathThread {
     }
 }
 
-fn recording(failure: Arc<Mutex<Option<PyErr>>>) -> Guard {
+/// Returns a guard that stores the first error or panic of a step in `failure`.
+pub fn recording(failure: Arc<Mutex<Option<PyErr>>>) -> Guard {
     Box::new(move |step| {
         caught(step).and_then(|result| result.map_err(os_error)).unwrap_or_else(|error| {
             locked(&failure).get_or_insert(error);

@@ -79,7 +79,8 @@ pub struct Endpoint {
     /// A call that may run Python code with this lock held borrows the object mutably, so that a
     /// reentry raises an error.
     link: Arc<Mutex<endpoint::Endpoint>>,
-    data_path: Option<(Arc<DataPath>, Pause)>,
+    data_path: Option<Arc<DataPath>>,
+    pause: Option<Pause>,
     selector: Option<Py<PyAny>>,
     /// The attached stream, which gets the replies to its Reads.
     #[pyo3(get)]
@@ -110,6 +111,7 @@ impl Endpoint {
         Self {
             link: Arc::new(Mutex::new(link)),
             data_path: None,
+            pause: None,
             selector: None,
             stream: None,
             on_events: None,
@@ -529,11 +531,12 @@ impl Endpoint {
     }
 
     /// Makes this endpoint leave the socket and the handler to a data-path thread while that runs.
-    pub fn share_with_thread(&mut self, data_path: Arc<DataPath>, pause: Pause) {
+    /// Without a `data_path`, as in a blocking log, each read of the socket pauses the other thread.
+    pub fn share_with_thread(&mut self, data_path: Option<Arc<DataPath>>, pause: Pause) {
         if let Some(cipher) = &self.locked().cipher {
             cipher.share_with_thread(None);
         }
-        self.data_path = Some((data_path, pause));
+        (self.data_path, self.pause) = (data_path, Some(pause));
     }
 
     fn locked(&self) -> MutexGuard<'_, endpoint::Endpoint> {
@@ -541,16 +544,16 @@ impl Endpoint {
     }
 
     fn is_owner(&self) -> bool {
-        self.data_path.as_ref().is_none_or(|(data_path, _)| data_path.owner() == Owner::EventLoop)
+        self.data_path.as_ref().is_none_or(|data_path| data_path.owner() == Owner::EventLoop)
     }
 
     fn is_thread_wanted(&self) -> bool {
-        self.is_owner() && self.data_path.as_ref().is_some_and(|(it, _)| it.is_wanted())
+        self.is_owner() && self.data_path.as_ref().is_some_and(|it| it.is_wanted())
     }
 
     /// Must precede a call of the handler, since a step of the data path needs the endpoint's lock.
     fn pause(slf: &Bound<'_, Self>) {
-        let pause = slf.borrow().data_path.as_ref().map(|(_, pause)| Arc::clone(pause));
+        let pause = slf.borrow().pause.clone();
         if let Some(pause) = pause {
             pause();
         }
@@ -854,6 +857,9 @@ impl ReadCallback {
 impl ReadCallback {
     fn read(&self, py: Python<'_>) -> PyResult<()> {
         let (socket, endpoint) = (self.socket.bind(py), self.endpoint.bind(py));
+        if endpoint.borrow().data_path.is_none() {
+            Endpoint::pause(endpoint);
+        }
         if endpoint.borrow().is_owner() {
             socket.borrow_mut().receive(endpoint)?;
         }

@@ -108,6 +108,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     panics::capture_messages();
     module.add_class::<client::Client>()?;
     module.add_class::<client::StreamWriter>()?;
+    module.add_class::<client::caller_path::CallerPath>()?;
     module.add_class::<client::record_buffer::RecordBuffer>()?;
     module.add_class::<client::record_buffer::BatchWriter>()?;
     module.add_function(wrap_pyfunction!(stream_records::stream_records, module)?)?;

@@ -17,6 +17,7 @@ use pyo3::types::{PyBool, PyType};
 
 use super::objects::Objects;
 use super::ready::{allocate, new_class, ready};
+use super::tuples::position;
 
 const PACKING: &str = "corfu.client.appends.packing";
 
@@ -63,7 +64,7 @@ pub struct CallState {
     future: PyOnceLock<Py<PyAny>>,
     /// The number of records of a call of `submit`, once it has left the queue.
     records: AtomicUsize,
-    /// False if the call was created with a future, so that it has no `Submitted`.
+    /// False if the call has no `Submitted`.
     is_submitted: bool,
     context: Arc<CallContext>,
     /// When the call's first record was submitted.
@@ -84,6 +85,21 @@ impl CallState {
         }
     }
 
+    /// Creates the state of a call of `append` that needs a future only if the event loop gets it.
+    pub fn without_future(context: &Arc<CallContext>, now: f64) -> Arc<Self> {
+        Arc::new(Self::new(Arc::clone(context), now, false))
+    }
+
+    /// Like `future`, for a call that may have been appended before it had one.
+    pub fn current_future<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+        let (had_future, future) = (self.future.get(py).is_some(), self.future(py)?);
+        if let Some((offset, index)) = self.outcome.get().filter(|_| !had_future) {
+            future
+                .call_method1(intern!(py, "set_result"), (position(offset.bind(py), *index)?,))?;
+        }
+        Ok(future.clone())
+    }
+
     /// Returns the position at `index` of the call's entry, which is at `offset`, or None with the
     /// error set. Moving a `PyResult` past the lock's guard would cost more than all the rest.
     #[inline]
@@ -102,7 +118,7 @@ impl CallState {
 
     /// Returns the future, creating it if necessary.
     pub fn future<'py>(&self, py: Python<'py>) -> PyResult<&Bound<'py, PyAny>> {
-        let create = || self.context.create_future.call1(py, (true,));
+        let create = || self.context.create_future.call1(py, (self.is_submitted,));
         let future = self.future.get_or_try_init(py, create)?.bind(py);
         // Python counts the records of a failed call, but a handover may omit them.
         let records = self.records.load(Relaxed);
@@ -124,11 +140,11 @@ pub struct Waiting {
 impl Waiting {
     /// Creates the handle for a call of `submit` that starts now.
     pub fn new(context: &Arc<CallContext>, now: f64) -> Self {
-        Self::of(CallState::new(Arc::clone(context), now, true))
+        Self::of(Arc::new(CallState::new(Arc::clone(context), now, true)))
     }
 
-    fn of(call_state: CallState) -> Self {
-        let call_state = Arc::new(call_state);
+    /// Creates the handle for a call that has none yet.
+    pub fn of(call_state: Arc<CallState>) -> Self {
         Self { call_state, is_released: false, condition: None }
     }
 
@@ -139,7 +155,7 @@ impl Waiting {
         py: Python<'_>,
         future: Py<PyAny>,
     ) -> Self {
-        let waiting = Self::of(CallState::new(Arc::clone(context), now, false));
+        let waiting = Self::of(CallState::without_future(context, now));
         // The state is new, so this cannot fail.
         let _ = waiting.call_state.future.set(py, future);
         waiting
