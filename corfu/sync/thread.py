@@ -192,13 +192,17 @@ class _Call(Generic[T]):
         self._task = loop.create_task(self._run())
 
     def cancel(self, on_ended: Callable[[object], None]) -> None:
-        if self._task is None:
+        def end(_task: object = None) -> None:
+            # A task that is cancelled before its first step never awaits the coroutine.
+            self._work.close()
+            self._task = None
             on_ended(self)
+
+        if self._task is None:
+            end()
         else:
             self._task.cancel()
-            # A task that is cancelled before its first step never awaits the coroutine.
-            self._task.add_done_callback(lambda _: self._work.close())
-            self._task.add_done_callback(lambda _: on_ended(self))
+            self._task.add_done_callback(end)
 
     def abandon(self) -> None:
         """Fail a call that the event loop has ended without running."""
@@ -223,6 +227,8 @@ class _Call(Generic[T]):
             self._finish()
 
     def _finish(self) -> None:
+        # Freeing a task runs a weak reference's callback, in which the caller would ignore Ctrl-C.
+        self._task = None
         self.is_done = True
         self._finished.put(None)
 

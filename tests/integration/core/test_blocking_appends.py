@@ -199,7 +199,9 @@ def test_ctrl_c_withdraws_an_append_without_a_token(cluster, log, stream, delay_
     assert data_of(stream) == [b"next"]
 
 
+@pytest.mark.filterwarnings("ignore:coroutine .*append' was never awaited")
 def test_ctrl_c_at_any_moment_keeps_the_order(log, stream):
+    """Python warns if Ctrl-C arrives just after a coroutine was created."""
     rng, confirmed, number = random.Random(1), [], 0
     with ctrl_c_timer():
         for _ in range(200):

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
+import queue
 import signal
 import threading
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -151,3 +153,18 @@ def test_call_that_still_waits_when_the_log_closes_raises_a_usage_error():
         thread.stop()
         with pytest.raises(UsageError, match="the log is closed"):
             call.result()
+
+
+def test_task_of_a_call_is_freed_in_the_event_loop():
+    """That runs a callback of asyncio, in which the main thread would ignore Ctrl-C."""
+    thread, in_loop = LogThread(), queue.SimpleQueue()
+
+    async def watch_task():
+        weakref.finalize(asyncio.current_task(), lambda: in_loop.put(thread.is_current))
+
+    try:
+        for _ in range(20):
+            thread.call(watch_task())
+            assert in_loop.get(timeout=10)
+    finally:
+        thread.stop()
