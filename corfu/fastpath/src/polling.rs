@@ -174,15 +174,25 @@ impl Poller {
 
     /// Makes a whole wait: until a descriptor is readable, a signal arrives or the timeout passes.
     pub fn wait<const N: usize>(&mut self, descriptors: &[RawFd; N], timeout: Duration) {
-        self.wait_with(|blocks| is_readable(descriptors, timeout * u32::from(blocks)));
+        self.begin();
+        self.poll_or_sleep(|blocks| is_readable(descriptors, timeout * u32::from(blocks)));
+        self.end();
     }
 
-    /// Like `wait`. `has_input` gets true if it should sleep until it has input.
-    pub fn wait_with(&mut self, mut has_input: impl FnMut(bool) -> bool) {
-        if !(self.begin() && self.poll_with(|| has_input(false), POLL_MAX) == Polled::Readable) {
+    /// Waits for a server's next request. `has_input` gets true if it should sleep until it has one.
+    ///
+    /// Such a wait is timed from the previous request. A send can let the receiver take the CPU, so
+    /// the time from the reply would vary with the scheduler's choice, and not with the latency.
+    pub fn wait_for_request(&mut self, has_input: impl FnMut(bool) -> bool) {
+        self.poll_or_sleep(has_input);
+        self.end();
+        self.begin();
+    }
+
+    fn poll_or_sleep(&self, mut has_input: impl FnMut(bool) -> bool) {
+        if self.poll_with(|| has_input(false), POLL_MAX) != Polled::Readable {
             has_input(true);
         }
-        self.end();
     }
 
     fn polls(&self) -> bool {

@@ -153,7 +153,7 @@ impl DataPath {
         }
         let (mut data, mut sender) = (endpoint.buffer(), None);
         drop(endpoint);
-        poller.wait_with(|blocks| {
+        poller.wait_for_request(|blocks| {
             let flags = if blocks { 0 } else { libc::MSG_DONTWAIT };
             sender = receive_into(self.descriptor, &mut data, flags).ok();
             sender.is_some()
