@@ -63,6 +63,16 @@ BUFFER_DRAIN_S = 0.001
 The datagrams on a longer path do not occupy the buffer.
 """
 
+BUFFERS_AFTER_LOSSES = (1.45, 1.0, 0.75)
+"""The receive window in buffers, after no, one and two recent losses.
+
+Linux doubles a buffer, and releases a quarter of the result late. Its overhead is 3% for coalesced
+datagrams, and up to 100% for single ones.
+"""
+
+LOSSLESS_S = 60.0
+"""The receive window is restored after this long without loss."""
+
 RETRIES_PER_S = 20.0
 """Time-based refill of the retry budget, so that requests to a silent peer are still retried."""
 
@@ -79,6 +89,8 @@ class Peer:
         "_halved_at",
         "_highest_replied",
         "_loss_allowance",
+        "_losses",
+        "_lost_at",
         "_replied_at",
         "_retry_budget",
         "_retry_budget_at",
@@ -122,6 +134,7 @@ class Peer:
         self._highest_replied = 0
         self._replied_at = -1.0
         self._backed_off_at = self._halved_at = -1.0
+        self._losses, self._lost_at = 0, -math.inf
         self._shortest = math.inf
         # On a busy machine, round trips alone would make local processes look far.
         self._shortest_ever = 0.0 if local else math.inf
@@ -165,7 +178,8 @@ class Peer:
     def receive_window(self, small_buffer: int | None) -> float:
         """Return the limit on the bytes of transfers in flight that a small buffer imposes."""
         round_trip_s = 0.0 if self.mean is None else self._shortest_ever
-        return (small_buffer or math.inf) * max(1.0, round_trip_s / BUFFER_DRAIN_S)
+        buffers = BUFFERS_AFTER_LOSSES[self._losses]
+        return (small_buffer or math.inf) * max(buffers, round_trip_s / BUFFER_DRAIN_S)
 
     def on_send(self, size: int) -> None:
         """Count `size` bytes as in flight."""
@@ -220,6 +234,8 @@ class Peer:
         settings = self._settings
         if round_trip_s <= self._shortest or now > self._shortest_at + SHORTEST_S:
             self._shortest, self._shortest_at = round_trip_s, now
+        if now >= self._lost_at + LOSSLESS_S:
+            self._losses = 0
         if self.mean is None:
             self.mean, self._variance = round_trip_s, round_trip_s / 2
         else:
@@ -262,6 +278,9 @@ class Peer:
 
     def on_loss(self, size: int, now: float) -> None:
         """Record lost bytes. Heavy loss halves the window, at most once per timeout."""
+        if size and now >= self._lost_at + self._timeout:
+            self._lost_at = now
+            self._losses = min(self._losses + 1, len(BUFFERS_AFTER_LOSSES) - 1)
         heavy = size > self._loss_allowance
         self._loss_allowance = max(0, self._loss_allowance - size)
         if heavy and now >= self._halved_at + self._timeout:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from corfu.client.settings import ClientSettings
-from corfu.config import HELD_MAX
+from corfu.config import HELD_MAX, PART_BYTES_MAX
 from corfu.formats.value import Value, total_size
 
 _OFFSET_OVERHEAD_BYTES = 64
@@ -142,9 +142,11 @@ class ReadAhead:
 
     def stream_limits(self, chains: int) -> StreamLimits:
         """Return the limits of a stream from `chains` chains."""
+        reply_bytes = self._reply_bytes_max(chains)
+        # A small budget holds only two full entries. A third keeps the unit busy, and still fits.
         return StreamLimits(
-            self._reply_bytes_max(chains),
-            self._settings.ahead_bytes,
+            reply_bytes,
+            self._settings.ahead_bytes + min(reply_bytes, PART_BYTES_MAX) // 2,
             self._settings.window_bytes,
             math.ceil(self._mean_entry_bytes) + _OFFSET_OVERHEAD_BYTES,
         )

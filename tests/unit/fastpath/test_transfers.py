@@ -21,7 +21,7 @@ from corfu.link.control import (
     encode_ack,
 )
 from corfu.link.transfer import fragment_frame, fragments_of
-from corfu.messages import KIND_OF, Write, Written
+from corfu.messages import KIND_OF, Read, Write, Written
 from corfu.ports import UnansweredError
 from corfu.tools.lab.sim.machine.network import NetworkSettings, PathFault
 from corfu.types import Address
@@ -59,7 +59,7 @@ def simulated(test):
 
     @functools.wraps(test)
     def run(pair, **parameters):
-        pair.loop.run(asyncio.wait_for(test(pair, **parameters), 60))
+        pair.loop.run(asyncio.wait_for(test(pair, **parameters), 300))
         pair.loop.run(asyncio.sleep(300))
         for driver in pair.drivers:
             assert (driver.link.pending_count, driver.link._sender.timers.deadline) == (0, None)
@@ -224,22 +224,36 @@ async def unacknowledged_bytes(pair, sender, entry_bytes):
 @pytest.mark.rule("small-buffer-limits-window")
 @pytest.mark.parametrize("datagram_bytes", [1200, 65_000])
 @pytest.mark.parametrize("entry_bytes", [30_000, 100_000])
+@pytest.mark.parametrize(
+    ("own", "least", "most"),
+    [(0, 130_000, 203_000), (4 << 20, 240_000, 1e6), (1024, 50_000, 95_000)],
+    ids=["older release", "large", "tiny"],
+)
 @simulated
-async def test_transfers_fit_the_advertised_receive_buffer(pair, entry_bytes, datagram_bytes):
+async def test_transfers_fit_the_advertised_receive_buffer(
+    pair, entry_bytes, datagram_bytes, own, least, most
+):
     sender, receiver = pair.sender(datagram_bytes_max=datagram_bytes), pair.receiver()
-    sender.link.receive_buffers.set_own(200_000)
-    # A peer of an older release advertises 0.
-    for own, least, most in [
-        (0, 130_000, 200_000),
-        (4 << 20, 240_000, 1e6),
-        (1024, 50_000, 65_536),
-    ]:
-        receiver.link.receive_buffers.set_own(own)
-        for addresses in ([B], []):
-            sender.link.keep_alive(addresses, pair.loop.now)
-            sender.flush()
-            await asyncio.sleep(1)
-        assert least <= await unacknowledged_bytes(pair, sender, entry_bytes) <= most
+    sender.link.receive_buffers.set_own(140_000)
+    receiver.link.receive_buffers.set_own(own)
+    for addresses in ([B], []):
+        sender.link.keep_alive(addresses, pair.loop.now)
+        sender.flush()
+        await asyncio.sleep(1)
+    assert least <= await unacknowledged_bytes(pair, sender, entry_bytes) <= most
+
+
+@pytest.mark.rule("small-buffer-limits-window")
+@simulated
+async def test_losses_shrink_the_receive_window_for_a_minute(pair):
+    window = dict.fromkeys(SMALL_WINDOW, 1 << 20)
+    sender, _ = pair.sender(**window), pair.receiver()
+    sender.link.receive_buffers.set_own(100_000)
+    pair.settings = in_order(0.0001)
+    for pause_s, size in [(1, 145_000), (1, 100_000), (1, 75_000), (50, 75_000), (61, 145_000)]:
+        await asyncio.sleep(pause_s)
+        await sender.ask(B, write(sender), 1)
+        assert size - 35_000 < await unacknowledged_bytes(pair, sender, 30_000) <= size
 
 
 @pytest.mark.rule("small-buffer-limits-window")
@@ -250,6 +264,31 @@ async def test_small_buffer_does_not_limit_a_long_path(pair):
     pair.settings = in_order(0.002)
     await sender.ask(B, write(sender), 1)
     assert 350_000 < await unacknowledged_bytes(pair, sender, 60_000) <= 400_000
+
+
+@pytest.mark.rule("small-buffer-saves-wakeups")
+@pytest.mark.parametrize("pair", ["rust-rust"], indirect=True)
+@simulated
+async def test_small_buffer_is_sent_only_whole_bursts(pair):
+    sender, _ = pair.sender(), pair.receiver()
+    sender.link.receive_buffers.set_own(100_000)
+    entry_bytes = codec.encode(write(sender, BODY[:60_000])).size
+    assert await unacknowledged_bytes(pair, sender, 60_000) == 2 * entry_bytes
+
+
+@pytest.mark.rule("backlog-is-streamed")
+@pytest.mark.parametrize("pair", ["rust-rust"], indirect=True)
+@pytest.mark.parametrize(
+    ("tails", "entry_bytes", "reads"), [([B], 500_000, 2), ([B, C], 500_000, 1), ([B], 60_000, 1)]
+)
+@simulated
+async def test_stream_exceeds_its_budget_only_with_a_second_transfer_from_one_unit(
+    pair, fast_path, tails, entry_bytes, reads
+):
+    reader, limits = pair.sender(), (25_000, 50_000, 2 << 20, entry_bytes)
+    reader.run_stream(fast_path.RangeStream(reader.new_request(10), 1, tails, (0, 10), limits))
+    await asyncio.sleep(0.001)
+    assert sum(each.kind == KIND_OF[Read] for each in pair.frames) == reads
 
 
 @simulated

@@ -191,8 +191,10 @@ impl<V: StreamedValue> RangeStream<V> {
     fn may_request(&self, start: u64) -> bool {
         let Limits { ahead_bytes, window_bytes, .. } = self.limits;
         let in_flight: usize = self.reads.values().map(|read| read.expected_bytes).sum();
+        // Long entries are transfers, and those of one unit share a window that fits the buffer.
+        let are_transfers = matches!(self.offset_bytes[..], [size] if size > PART_BYTES_MAX);
         let has_room = self.reads.len() < STREAM_READS_MAX
-            && in_flight < ahead_bytes
+            && (in_flight < ahead_bytes || are_transfers && self.reads.len() == 1)
             && in_flight + self.early_bytes + self.ready_bytes < ahead_bytes + window_bytes;
         // Later values must not use up the room for the one that they wait for.
         has_room && !self.is_stopped || start == self.remaining.start && !self.is_ready()

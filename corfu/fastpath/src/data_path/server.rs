@@ -212,6 +212,7 @@ impl DataPath {
     fn receive(&self, handler: &mut dyn FastPathHandler, socket: &mut Socket) -> io::Result<Owner> {
         let mut endpoint = locked(&self.endpoint);
         socket.receive_batch(&mut endpoint, 1);
+        socket.empty_small_buffer(&mut endpoint);
         for parts in 1.. {
             let now = (self.clock)();
             while let Some(declined) = endpoint.next(Some(handler), now) {

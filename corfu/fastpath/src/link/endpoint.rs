@@ -195,6 +195,16 @@ impl Endpoint {
         self.decrypted.clear();
     }
 
+    /// Returns true if the socket's receive buffer is small, so that it limits the senders.
+    pub fn has_small_buffer(&self) -> bool {
+        self.outbox.transfers.receive_buffers.is_own_small()
+    }
+
+    /// Returns the bytes of the received buffers that `next` has not begun.
+    pub fn queued_bytes(&self) -> usize {
+        self.inbox.iter().map(|(data, _)| data.len()).sum()
+    }
+
     /// Returns true if received datagrams remain for `next`.
     pub fn has_input(&self) -> bool {
         let has_frames = self.current.as_ref().is_some_and(|it| !it.remaining.is_empty());

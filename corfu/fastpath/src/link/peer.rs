@@ -41,6 +41,14 @@ const SPARE_BYTES_MAX: usize = 16 << 10;
 /// that is shorter. The datagrams on a longer path do not occupy the buffer.
 const BUFFER_DRAIN_S: f64 = 0.001;
 
+/// The receive window in buffers, after no, one and two recent losses. Linux doubles a buffer, and
+/// releases a quarter of the result late. Its overhead is 3% for coalesced datagrams, and up to 100%
+/// for single ones.
+const BUFFERS_AFTER_LOSSES: [f64; 3] = [1.45, 1.0, 0.75];
+
+/// The receive window is restored after this long without loss.
+const LOSSLESS_S: f64 = 60.0;
+
 const BACKOFF_MAX: u32 = 8;
 
 /// The timeouts and window sizes of Python's `LinkSettings`.
@@ -75,6 +83,8 @@ pub struct Peer {
     answered_at: f64,
     overdue_at: f64,
     halved_at: f64,
+    losses: usize,
+    lost_at: f64,
     shortest: f64,
     shortest_at: f64,
     nearest: f64,
@@ -99,6 +109,8 @@ impl Peer {
             answered_at: f64::NEG_INFINITY,
             overdue_at: f64::NEG_INFINITY,
             halved_at: f64::NEG_INFINITY,
+            losses: 0,
+            lost_at: f64::NEG_INFINITY,
             shortest: f64::INFINITY,
             shortest_at: f64::NEG_INFINITY,
             nearest: f64::INFINITY,
@@ -137,9 +149,17 @@ impl Peer {
         self.in_flight == 0 || self.in_flight + size <= self.window.min(self.receive_window())
     }
 
+    /// Returns true if `size` bytes should wait for an ack, instead of being sent in two steps.
+    ///
+    /// Each step causes an ack, which makes room for another equally short one (the silly window
+    /// syndrome of RFC 813). Half a burst in flight is enough to cause an ack.
+    pub fn should_defer(&self, size: usize) -> bool {
+        self.in_flight >= BURST_BYTES_MAX / 2 && self.in_flight + size > self.receive_window()
+    }
+
     fn receive_window(&self) -> usize {
         let round_trip_s = if self.mean.is_some() { self.nearest } else { 0.0 };
-        let buffers = (round_trip_s / BUFFER_DRAIN_S).max(1.0);
+        let buffers = (round_trip_s / BUFFER_DRAIN_S).max(BUFFERS_AFTER_LOSSES[self.losses]);
         self.small_buffer.map_or(usize::MAX, |size| (size as f64 * buffers) as usize)
     }
 
@@ -239,6 +259,10 @@ impl Peer {
 
     /// Records lost bytes. Heavy loss halves the window, at most once per timeout.
     pub fn lost(&mut self, size: usize, now: f64) {
+        if size > 0 && now >= self.lost_at + self.timeout {
+            self.lost_at = now;
+            self.losses = (self.losses + 1).min(BUFFERS_AFTER_LOSSES.len() - 1);
+        }
         let many = size > self.spare;
         self.spare = self.spare.saturating_sub(size);
         if many && now >= self.halved_at + self.timeout {
@@ -252,6 +276,9 @@ impl Peer {
     pub fn sample(&mut self, round_trip_s: f64, now: f64) {
         if round_trip_s <= self.shortest || now > self.shortest_at + SHORTEST_S {
             (self.shortest, self.shortest_at) = (round_trip_s, now);
+        }
+        if now >= self.lost_at + LOSSLESS_S {
+            self.losses = 0;
         }
         let mean = if let Some(mean) = self.mean {
             self.variance += ((round_trip_s - mean).abs() - self.variance) / 4.0;
@@ -320,6 +347,32 @@ pub(crate) mod tests {
             peer.on_acked(window, is_transfer);
             assert_eq!(peer.window, doubled.max(window + WINDOW_STEP_BYTES));
         }
+    }
+
+    #[test]
+    fn receive_window_shrinks_once_per_timeout_until_losses_have_ended() {
+        let mut peer = Peer { small_buffer: Some(40_000), ..Peer::new(SETTINGS) };
+        let losses = [(0, 1.0), (1, 1.0), (1, 1.01), (1, 2.0), (1, 3.0)];
+        let windows = losses.map(|(size, now)| {
+            peer.lost(size, now);
+            peer.receive_window()
+        });
+        assert_eq!(windows, [58_000, 40_000, 40_000, 30_000, 30_000]);
+        for (now, window) in [(2.0 + LOSSLESS_S, 30_000), (3.0 + LOSSLESS_S, 58_000)] {
+            peer.sample(0.0001, now);
+            assert_eq!(peer.receive_window(), window);
+        }
+    }
+
+    #[test]
+    fn send_is_deferred_only_by_a_small_buffer_and_while_an_ack_is_expected() {
+        let mut peer = Peer { small_buffer: Some(50_000), ..Peer::new(SETTINGS) };
+        peer.on_send(10_000);
+        assert!(!peer.should_defer(70_000));
+        peer.on_send(30_000);
+        assert_eq!([32_500, 32_501].map(|size| peer.should_defer(size)), [false, true]);
+        peer.small_buffer = None;
+        assert!(!peer.should_defer(1 << 20));
     }
 
     #[test]

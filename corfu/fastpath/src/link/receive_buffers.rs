@@ -23,6 +23,11 @@ impl ReceiveBuffers {
         };
     }
 
+    /// Returns true if this process's buffer is small.
+    pub fn is_own_small(&self) -> bool {
+        self.0.get(&None).is_some_and(|size| *size < RECEIVE_BUFFER_BYTES_MIN)
+    }
+
     /// Returns the size of a peer's buffer, or None unless it is small.
     pub fn small_size(&self, to: SocketAddr) -> Option<usize> {
         let size = self.0.get(&Some(to)).or_else(|| self.0.get(&None));

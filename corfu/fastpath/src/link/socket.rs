@@ -127,6 +127,14 @@ impl Socket {
         }
     }
 
+    /// Receives all that a small buffer still holds, if bulk data has just been received. Its few
+    /// messages then share one commit and one datagram of acks.
+    pub fn empty_small_buffer(&mut self, endpoint: &mut Endpoint) {
+        if endpoint.queued_bytes() >= BUFFER_BYTES / 4 && endpoint.has_small_buffer() {
+            self.receive_some(endpoint, CALL_BUFFERS);
+        }
+    }
+
     /// Receives one more buffer of a large reply or burst. Returns false if none is pending.
     ///
     /// Each is processed before the next is received into the same memory, which therefore stays in
@@ -497,6 +505,24 @@ mod tests {
         assert_eq!(received(2, 33_000), 2);
         assert_eq!(received(BULK_BUFFERS + 1, 33_000), BULK_BUFFERS);
         assert_eq!(received(30, 10), 31);
+    }
+
+    #[test]
+    fn only_a_small_buffer_with_bulk_data_is_emptied() {
+        for (size, length, expected) in
+            [(212_992, 33_000, 3), (212_992, 9, 1), (4 << 20, 33_000, 1)]
+        {
+            let [own, peer] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+            let mut endpoint = Endpoint::new(None, 1000, Reassembler::new(1000, 1.0));
+            endpoint.outbox.transfers.receive_buffers.set(None, Some(size));
+            let mut socket = Socket::new(peer.as_raw_fd(), true);
+            for _ in 0..3 {
+                own.send_to(&vec![0; length], peer.local_addr().unwrap()).unwrap();
+            }
+            socket.receive_one(&mut endpoint);
+            socket.empty_small_buffer(&mut endpoint);
+            assert_eq!(std::iter::from_fn(|| endpoint.next(None, 0.0)).count(), expected);
+        }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use crate::link::control::{FRAGMENT_PROBE, FragmentAck, control_head, encode_probe};
 use crate::link::datagrams::{DatagramQueue, FragmentedMessage, segments_max};
+use crate::link::outbox::BURST_BYTES_MAX;
 use crate::link::peer::Peer;
 
 /// The minimum extra time before an overtaken fragment counts as lost.
@@ -72,12 +73,19 @@ impl Transfer {
         has_next.then(|| self.message.frame_size(self.next))
     }
 
+    /// Returns the most fragments that the next `send` takes. A message that would fit in a burst
+    /// is taken whole, because the socket can usually join its fragments in one buffer.
+    pub fn next_count(&self) -> usize {
+        let left = self.fragments.len() - self.next;
+        let is_short = self.message.body.len() <= BURST_BYTES_MAX;
+        if is_short { left } else { left.min(segments_max(self.message.datagram_size)) }
+    }
+
     /// Sends consecutive queued fragments, up to one buffer of them, while the window has room. It
     /// must have room for one. Returns true if any of them is sent for the first time.
     pub fn send(&mut self, peer: &mut Peer, now: f64, out: &mut DatagramQueue) -> bool {
-        let first = self.next;
-        let candidates = self.fragments[first..].iter_mut();
-        for fragment in candidates.take(segments_max(self.message.datagram_size)) {
+        let (first, count) = (self.next, self.next_count());
+        for fragment in &mut self.fragments[first..first + count] {
             let size = self.message.frame_size(self.next);
             if fragment.state != State::Queued || !peer.fits(size) {
                 break;

@@ -72,7 +72,10 @@ impl Destination {
     /// can be sent.
     fn send(&mut self, now: f64, out: &mut DatagramQueue) -> Option<f64> {
         let next = self.transfers.iter_mut().find(|each| each.transfer.next_size().is_some())?;
-        next.transfer.next_size().filter(|size| self.peer.fits(*size))?;
+        let size = next.transfer.next_size()?;
+        if !self.peer.fits(size) || self.peer.should_defer(size * next.transfer.next_count()) {
+            return None;
+        }
         // Retransmissions are no progress: a path may deliver the probes but lose every fragment.
         if next.transfer.send(&mut self.peer, now, out) && now < self.heard_at + next.budget_s {
             next.progress_at = now;

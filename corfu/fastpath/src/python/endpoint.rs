@@ -268,6 +268,10 @@ impl Endpoint {
                     expects_more = parts < PARTS_MAX;
                 }
                 if let Some(socket) = socket.filter(|_| std::mem::take(&mut expects_more)) {
+                    if !slf.borrow().is_server() && slf.borrow().locked().has_small_buffer() {
+                        // The sender waits for acks or Reads, and can work while the rest is received.
+                        Socket::send(socket, slf, &PyList::empty(py))?;
+                    }
                     let (mut socket, own) = (socket.borrow_mut(), slf.borrow());
                     if !socket.closed && socket.socket.receive_next(&mut own.locked()) {
                         // No message is handled at a time before its arrival.
@@ -543,6 +547,10 @@ impl Endpoint {
         locked(&self.link)
     }
 
+    fn is_server(&self) -> bool {
+        self.data_path.is_some()
+    }
+
     fn is_owner(&self) -> bool {
         self.data_path.as_ref().is_none_or(|data_path| data_path.owner() == Owner::EventLoop)
     }
@@ -761,7 +769,13 @@ impl Socket {
 
     /// Receives pending datagrams into an endpoint, up to the limits of one call.
     fn receive(&mut self, endpoint: &Bound<'_, Endpoint>) -> PyResult<()> {
-        caught(|| self.socket.receive(&mut endpoint.borrow().locked()))
+        let endpoint = endpoint.borrow();
+        caught(|| {
+            self.socket.receive(&mut endpoint.locked());
+            if endpoint.is_server() {
+                self.socket.empty_small_buffer(&mut endpoint.locked());
+            }
+        })
     }
 
     /// Stops all sending, because the descriptor may soon be reused for another file.
