@@ -18,7 +18,9 @@ use crate::client::packing::{Call, Entry, Packed, Queue, Streams};
 use crate::client::relay::{PendingRelay, RelayProgress, RelayRoute};
 use crate::client::unused::{GATHER_S_MAX, Granted, UnusedOffsets};
 use crate::client::write_statistics::WriteStatistics;
-use crate::link::data_messages::{READ_DELAYED, STORED, WRITE, WRITTEN};
+use crate::link::data_messages::{
+    READ_DELAYED, STORED, WRITE, WRITTEN, read_delayed, read_written,
+};
 use crate::link::frame::{Head, Request};
 use crate::link::gather::Piece;
 use crate::link::handler::{FastPathHandler, Message};
@@ -1088,21 +1090,15 @@ impl<C> FastPathHandler for Client<C> {
                 self.on_may_have_changed(request, refusal.until, now);
             }
             (Step::Write { token, entry, .. }, WRITTEN) => {
-                if message.body.len() != entry.id.len() || head.offset > OFFSET_MAX {
-                    return false;
-                }
-                if (head.epoch, head.offset) == (pending.epoch, token.offset)
-                    && message.body == entry.id
-                {
+                let Some(entry_id) = read_written(head, message.body) else { return false };
+                if (head.epoch, head.offset, entry_id) == (pending.epoch, token.offset, entry.id) {
                     self.on_written(request, now, out);
                 } else {
                     self.give_up(request);
                 }
             }
             (Step::Write { .. }, READ_DELAYED) => {
-                let Ok(wait_ms) = message.body.try_into().map(u32::from_be_bytes) else {
-                    return false;
-                };
+                let Some(wait_ms) = read_delayed(head, message.body) else { return false };
                 self.on_delayed(request, f64::from(wait_ms) / 1000.0, now);
             }
             (Step::Relay(_), _) => self.on_relay_reply(message, now),

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 
 use crate::client::append::Token;
 use crate::client::packing::Entry;
-use crate::link::data_messages::{OFFSET_MAX, STORED};
-use crate::link::frame::{Fields, Head};
+use crate::link::data_messages::{STORED, read_stored};
+use crate::link::frame::Head;
 use crate::link::outbox::Outbox;
 use crate::link::token_messages::{Condition, GetToken};
 use crate::sequencer::relay::{RELAY_BYTES_MAX, RELAYED, RelayAppend, Relayed};
@@ -204,9 +204,10 @@ impl<C> PendingRelay<C> {
                 self.leader_replied_at = self.leader_replied_at.or(Some(now));
                 self.write_times = Some((relayed.write_p99_us, relayed.lost_permille));
             }
-            STORED if body.len() == 16 + 8 && head.offset < OFFSET_MAX => {
-                let mut fields = Fields(body);
-                let (entry_id, unit): ([u8; 16], u64) = (fields.array(), fields.u64());
+            STORED => {
+                let Some((entry_id, unit)) = read_stored(head, body) else {
+                    return RelayProgress::Unexpected;
+                };
                 let token = *self
                     .token
                     .get_or_insert(Token { offset: head.offset, window_end: head.offset + 1 });

@@ -155,7 +155,8 @@ fn named_leader(heartbeat: &Heartbeat, mut frames: &[u8]) -> Option<HostPort> {
     loop {
         let (found, rest) = frame::take(frames).ok()?;
         if found.head.kind == NOT_LEADER && found.head.request == heartbeat.head.request {
-            return decode_leader(found.payload);
+            let is_whole = found.head.fragments == 1 && found.head.offset == 0;
+            return decode_leader(found.payload).filter(|_| is_whole);
         }
         frames = rest;
     }
@@ -167,17 +168,18 @@ fn decode_leader(body: &[u8]) -> Option<HostPort> {
     const TEXT: u8 = 3;
     let (length, rest) = take_cbor_head(body.strip_prefix(&[0x81, 0x82])?, TEXT)?;
     let (host, rest) = rest.split_at_checked(length.into())?;
-    let (port, _) = take_cbor_head(rest, UNSIGNED)?;
+    let (port, []) = take_cbor_head(rest, UNSIGNED)? else { return None };
     Some((str::from_utf8(host).ok()?.to_owned(), port))
 }
 
-/// Decodes the 16-bit argument of a CBOR item of a major type. Returns it and the remaining bytes.
+/// Decodes the 16-bit argument of a CBOR item of a major type, which must have its shortest form.
+/// Returns it and the remaining bytes.
 fn take_cbor_head(data: &[u8], major_type: u8) -> Option<(u16, &[u8])> {
     let (first, rest) = data.split_first().filter(|(first, _)| *first >> 5 == major_type)?;
     match (first & 31, rest) {
         (small @ ..24, rest) => Some((small.into(), rest)),
-        (24, [only, rest @ ..]) => Some(((*only).into(), rest)),
-        (25, [high, low, rest @ ..]) => Some((u16::from_be_bytes([*high, *low]), rest)),
+        (24, [only @ 24..=255, rest @ ..]) => Some(((*only).into(), rest)),
+        (25, [high @ 1..=255, low, rest @ ..]) => Some((u16::from_be_bytes([*high, *low]), rest)),
         _ => None,
     }
 }
@@ -190,4 +192,30 @@ fn address_digest(address: SocketAddr) -> [u8; 8] {
     };
     packed.extend_from_slice(&address.port().to_be_bytes());
     Fields(digest(&SHA256, &packed).as_ref()).array()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn leader_in(head: Head, body: &[u8]) -> Option<HostPort> {
+        let heartbeat = Heartbeat { head: Head::default(), body: vec![0] };
+        named_leader(
+            &heartbeat,
+            &frame::encode(&Head { total: body.len() as u32, ..head }, &[body]),
+        )
+    }
+
+    #[test]
+    fn leader_is_taken_only_from_a_reply_that_python_accepts() {
+        let head = Head { kind: NOT_LEADER, fragments: 1, ..Head::default() };
+        let body = b"\x81\x82\x61h\x19\x01\x00";
+        assert_eq!(leader_in(head, body), Some(("h".to_owned(), 256)));
+        assert_eq!(leader_in(Head { offset: 1, ..head }, body), None);
+        assert_eq!(leader_in(Head { fragments: 2, ..head }, body), None);
+        let trailing = &b"\x81\x82\x61h\x07\x00"[..];
+        for body in [trailing, b"\x81\x82\x78\x01h\x07", b"\x81\x82\x61h\x19\x00\xff"] {
+            assert_eq!(leader_in(head, body), None, "{body:?}");
+        }
+    }
 }

@@ -120,7 +120,8 @@ impl<'a> Write<'a> {
             DELIVER => take_address(rest)?,
             _ => (message.sender, rest),
         };
-        (window_end <= OFFSET_MAX).then_some(Self { client, entry_id, window_end, entry })
+        let is_valid = message.head.offset.max(window_end) <= OFFSET_MAX;
+        is_valid.then_some(Self { client, entry_id, window_end, entry })
     }
 }
 
@@ -163,7 +164,8 @@ impl Read {
         let Head { request, epoch, offset, .. } = *head;
         let mut fields = Fields(body);
         let (end, bytes_max, wait_ms) = (fields.u64(), fields.u32(), fields.u32());
-        (end <= OFFSET_MAX).then_some(Self { request, epoch, offset, end, bytes_max, wait_ms })
+        let is_valid = offset.max(end) <= OFFSET_MAX;
+        is_valid.then_some(Self { request, epoch, offset, end, bytes_max, wait_ms })
     }
 }
 
@@ -187,7 +189,8 @@ impl<'a> Forward<'a> {
         let mut fields = Fields(head);
         let (entry_id, durable) = (fields.array(), fields.u8());
         let (client, entry) = take_address(rest)?;
-        (durable <= 1).then_some(Self { entry_id, durable_above: durable == 1, client, entry })
+        let is_valid = durable <= 1 && message.head.offset <= OFFSET_MAX;
+        is_valid.then_some(Self { entry_id, durable_above: durable == 1, client, entry })
     }
 
     /// Sends this message with the request id, epoch and offset of `head`. `owner` is the buffer
@@ -203,6 +206,22 @@ impl<'a> Forward<'a> {
 /// Sends a `Written` with the request id, epoch and offset of `head`.
 pub fn send_written(to: SocketAddr, head: &Head, entry_id: &[u8; 16], out: &mut Outbox) {
     out.send(to, &Head { kind: WRITTEN, ..*head }, &[entry_id]);
+}
+
+/// Decodes the entry id of a `Written`, or returns None if it is malformed.
+pub fn read_written(head: &Head, body: &[u8]) -> Option<[u8; 16]> {
+    body.try_into().ok().filter(|_| head.offset <= OFFSET_MAX)
+}
+
+/// Decodes the delay of a `ReadDelayed` in milliseconds, or returns None if it is malformed.
+pub fn read_delayed(head: &Head, body: &[u8]) -> Option<u32> {
+    body.try_into().ok().map(u32::from_be_bytes).filter(|_| head.offset <= OFFSET_MAX)
+}
+
+/// Decodes the entry id and the unit of a `Stored`, or returns None if it is malformed.
+pub fn read_stored(head: &Head, body: &[u8]) -> Option<([u8; 16], u64)> {
+    let (entry_id, unit) = body.split_first_chunk()?;
+    (head.offset < OFFSET_MAX).then_some((*entry_id, u64::from_be_bytes(unit.try_into().ok()?)))
 }
 
 /// Sends a `Stored` for `unit` with the request id, epoch and offset of `head`.
@@ -291,6 +310,23 @@ mod tests {
         assert_eq!(read_durable(&message(&sent)), None);
         assert_eq!(read_durable(&message(&(Head::default(), vec![]))), None);
         assert_eq!(read_durable(&message(&(Head::default(), vec![0; 41 * 24]))), None);
+    }
+
+    #[test]
+    fn offset_in_the_header_must_be_valid() {
+        for (offset, is_valid) in [(OFFSET_MAX, true), (OFFSET_MAX + 1, false), (u64::MAX, false)] {
+            let with = |body: &[u8]| (Head { offset, ..Head::default() }, body.to_vec());
+            let forward = [&[0; 17][..], &pack_address(peer("10.0.0.7:1"))].concat();
+            let (head, _) = with(&[]);
+            let accepted = [
+                Write::read(&message(&with(&[0; 24]))).is_some(),
+                Forward::read(&message(&with(&forward))).is_some(),
+                Read::of(&message(&with(&[0; 16]))).is_some(),
+                read_written(&head, &[0; 16]).is_some(),
+                read_delayed(&head, &[0; 4]).is_some(),
+            ];
+            assert_eq!(accepted, [is_valid; 5], "offset {offset}");
+        }
     }
 
     #[test]
