@@ -12,7 +12,7 @@ from tests.integration.running import DEADLINE_S
 
 pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.rule("full-buffer-queues")]
 
-SHAPE = "ip link set lo up; tc qdisc add dev lo root tbf rate 100mbit burst 128kb limit 8mb"
+SHAPE = "ip link set lo up; tc qdisc add dev lo root tbf rate 20mbit burst 128kb limit 8mb"
 
 PROGRAM = """
 import asyncio, socket, sys
