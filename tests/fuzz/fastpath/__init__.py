@@ -1,0 +1,1 @@
+"""Targets of `cargo fuzz`: Python must find the same fields in whatever a Rust parser accepts."""
