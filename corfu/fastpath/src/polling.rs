@@ -21,6 +21,10 @@ const GAIN_MIN: f64 = 0.95;
 /// Its median must also be below all but this many of the other waits, so that it is no chance.
 const SHORTER_WAITS_MAX: usize = 11;
 
+/// A trial of polling ends once this many more of its waits were above the usual median than below.
+/// Each of them may have delayed a request.
+const DEFICIT_MAX: usize = 3;
+
 /// A way has lost once its waits have taken this many times as long as the other's, in total.
 const LOSS_MAX: u32 = 2;
 
@@ -38,7 +42,7 @@ const COUNTED_MAX: Duration = Duration::from_millis(4);
 static HAS_SPARE_CPU: LazyLock<bool> =
     LazyLock::new(|| thread::available_parallelism().map_or(1, NonZero::get) > 1);
 
-/// The durations of some consecutive waits.
+/// The durations of some consecutive waits, in ascending order.
 #[derive(Clone, Debug, Default)]
 struct Round {
     waits: Vec<Duration>,
@@ -49,16 +53,31 @@ impl Round {
     /// Returns true if these waits, which polled, were shorter than others, which slept.
     ///
     /// Medians decide, because a few delays of any cause outweigh the gain in a total.
-    fn beats(mut self, mut sleeping: Self) -> bool {
-        let median = self.nth(self.waits.len() / 2);
+    fn beats(&self, sleeping: &Self) -> bool {
+        if !(self.is_complete() && sleeping.is_complete()) {
+            // A trial ends early only if it has lost.
+            return self.is_complete();
+        }
         self.total <= LOSS_MAX * sleeping.total
-            && (sleeping.waits.len() < ROUND_WAITS
-                || median <= sleeping.nth(ROUND_WAITS / 2).mul_f64(GAIN_MIN)
-                    && median <= sleeping.nth(SHORTER_WAITS_MAX))
+            && self.median() <= sleeping.median().mul_f64(GAIN_MIN)
+            && self.median() <= sleeping.waits[SHORTER_WAITS_MAX]
     }
 
-    fn nth(&mut self, rank: usize) -> Duration {
-        *self.waits.select_nth_unstable(rank).1
+    fn add(&mut self, waited: Duration) {
+        self.total += waited.min(COUNTED_MAX);
+        self.waits.insert(self.count_below(waited), waited);
+    }
+
+    fn count_below(&self, limit: Duration) -> usize {
+        self.waits.partition_point(|each| *each < limit)
+    }
+
+    fn is_complete(&self) -> bool {
+        self.waits.len() == ROUND_WAITS
+    }
+
+    fn median(&self) -> Duration {
+        self.waits[self.waits.len() / 2]
     }
 }
 
@@ -80,20 +99,24 @@ impl Policy {
     }
 
     fn record(&mut self, waited: Duration) {
-        let round = &mut self.round;
-        round.total += waited.min(COUNTED_MAX);
-        round.waits.push(waited);
-        let has_lost = self.usual.as_ref().is_some_and(|it| round.total > LOSS_MAX * it.total);
-        if round.waits.len() == ROUND_WAITS || has_lost {
+        self.round.add(waited);
+        if self.round.is_complete() || self.has_trial_lost() {
             self.end_round();
         }
     }
 
+    fn has_trial_lost(&self) -> bool {
+        let Some(usual) = &self.usual else { return false };
+        let shorter = self.round.count_below(usual.median());
+        let longer = self.round.waits.len() - shorter;
+        self.round.total > LOSS_MAX * usual.total || self.polls() && longer >= shorter + DEFICIT_MAX
+    }
+
     fn end_round(&mut self) {
-        let mut round = std::mem::take(&mut self.round);
+        let round = std::mem::take(&mut self.round);
         if let Some(usual) = self.usual.take() {
             self.end_trial(usual, round);
-        } else if round.nth(ROUND_WAITS / 2) > POLL_MAX {
+        } else if round.median() > POLL_MAX {
             *self = Self::default();
         } else if self.rounds >= self.rounds_between_trials {
             (self.usual, self.rounds) = (Some(round), 0);
@@ -103,7 +126,7 @@ impl Policy {
     }
 
     fn end_trial(&mut self, usual: Round, trial: Round) {
-        let helps = if self.prefers_polling { usual.beats(trial) } else { trial.beats(usual) };
+        let helps = if self.prefers_polling { usual.beats(&trial) } else { trial.beats(&usual) };
         if helps == self.prefers_polling {
             self.wins = 0;
             self.rounds_between_trials = (4 * self.rounds_between_trials + 3).min(ROUNDS_MAX);
@@ -234,6 +257,11 @@ mod tests {
     #[test]
     fn polling_is_only_tried_where_it_gains_little() {
         assert!(polled(&mut Policy::default(), 50_000, fixed(195, 200)) < 0.01);
+    }
+
+    #[test]
+    fn trials_that_lose_delay_few_of_the_first_requests() {
+        assert!(polled(&mut Policy::default(), 10_000, fixed(300, 200)) < 0.002);
     }
 
     #[test]
