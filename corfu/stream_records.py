@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Container, Iterator
+from collections.abc import Callable, Collection, Container, Iterator
 from itertools import chain, repeat
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
@@ -200,7 +200,7 @@ class RecordSelector:
         return tuple.__new__(StreamBatch, (found, min(reached, self._end)))
 
     def select_pushed(
-        self, value: Value, read: ThroughputCounter, now: float
+        self, read: ThroughputCounter, now: Callable[[], float], value: Value
     ) -> list[StreamRecord]:
         """Return and count an entry's records, or return none if the entry needs `take`."""
         native = self._codec.native
@@ -211,9 +211,9 @@ class RecordSelector:
             return []
         if self._keys is not None:
             if records := [each for each in found if each.key in self._keys]:
-                read.add(now, 1, len(records), _data_bytes(records))
+                read.add(now(), 1, len(records), _data_bytes(records))
             return records
-        read.add(now, 1, len(found), found.data_bytes)
+        read.add(now(), 1, len(found), found.data_bytes)
         return list(found)
 
     def _select(self, value: Value) -> bool:

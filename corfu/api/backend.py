@@ -154,7 +154,7 @@ class ScanRules(NamedTuple):
     waits_for_files: bool = True
     """Whether it waits until its timeout for an archive file of which no archiver has a copy."""
     deliver: Callable[[Value], bool] | None = None
-    """A filtered follow may offer its next entry to this function while its caller waits.
+    """A follow may offer its next entry to this function while its caller waits.
 
     If that returns True, the follow yields the entry's offset later, and without records.
     """

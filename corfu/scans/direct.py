@@ -10,21 +10,20 @@ import weakref
 from collections.abc import Callable, Iterable
 from typing import Generic, TypeVar
 
-from corfu.api.context import LogContext
 from corfu.formats.value import Value
 from corfu.scans.iterators import ChunkFetcher
-from corfu.stream_records import RecordSelector, StreamRecord
 
+S = TypeVar("S")
 T = TypeVar("T")
 
+Deliver = Callable[[Callable[[Value], list[S]], Value], bool]
+"""The type of `DirectDelivery.deliver`."""
 
-class DirectDelivery(Generic[T]):
+
+class DirectDelivery(Generic[S, T]):
     """Implements `ScanRules.deliver` for one iterator."""
 
-    def __init__(
-        self, log: LogContext, chunk_of: Callable[[list[StreamRecord]], Iterable[T]]
-    ) -> None:
-        self._log = log
+    def __init__(self, chunk_of: Callable[[list[S]], Iterable[T]]) -> None:
         self._chunk_of = chunk_of
         self._fetcher: Callable[[], ChunkFetcher[Iterable[T]] | None] = lambda: None
 
@@ -32,11 +31,14 @@ class DirectDelivery(Generic[T]):
         """Set the receiver. A strong reference would keep an abandoned follow running."""
         self._fetcher = weakref.ref(fetcher)
 
-    def deliver(self, selector: RecordSelector, value: Value) -> bool:
-        """Pass an entry's records to the iterator. Return False if the scan must yield it."""
+    def deliver(self, select: Callable[[Value], list[S]], value: Value) -> bool:
+        """Pass what `select` finds in an entry to the iterator.
+
+        Returns False if the scan must yield the entry, as it must if `select` finds nothing.
+        """
         fetcher = self._fetcher()
         if fetcher is None or fetcher.offered is not None:
             return False
-        if records := selector.select_pushed(value, self._log.reads, self._log.now()):
-            fetcher.offer(self._chunk_of(records))
-        return bool(records)
+        if selected := select(value):
+            fetcher.offer(self._chunk_of(selected))
+        return bool(selected)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncGenerator, Collection
+from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import aclosing
 
+from corfu.api.backend import ScanRules
 from corfu.api.retries import LASTING_ERRORS
 from corfu.errors import CorfuError, UnavailableError
 from corfu.formats.large import LARGE_BYTES_MAX
@@ -19,8 +20,15 @@ _HELD_BYTES_MAX = LARGE_BYTES_MAX + (4 << 20)
 class ScannedParts:
     """Passes on the lists of a scan unchanged, and lets its reader look ahead between two lists."""
 
-    def __init__(self, scan: AsyncGenerator[list[Value], None]) -> None:
-        self._scan = scan
+    def __init__(
+        self, open_scan: Callable[[ScanRules], AsyncGenerator[list[Value], None]], rules: ScanRules
+    ) -> None:
+        if (deliver := rules.deliver) is not None:
+            # Rule `direct-keeps-order`: while `take` waits, the reader still has earlier values.
+            rules = rules._replace(deliver=lambda value: not self._looks_ahead and deliver(value))
+        self._scan = open_scan(rules)
+        self._looks_ahead = False
+        """Whether the scan was last advanced by `take`."""
         self._yielded: list[Value] = []
         self._held: deque[list[Value]] = deque()
         self._reached: Offset | None = None
@@ -31,7 +39,7 @@ class ScannedParts:
     async def lists(self) -> AsyncGenerator[list[Value], None]:
         """Yield the scan's lists, and raise its error in its turn."""
         async with aclosing(self._scan):
-            while self._held or await self._advance():
+            while self._held or await self._advance(looks_ahead=False):
                 self._yielded = self._held.popleft()
                 yield self._yielded
         if self._error is not None:
@@ -51,7 +59,7 @@ class ScannedParts:
             and self._reached < tail
             and sum(map(total_size, self._held)) < _HELD_BYTES_MAX
         ):
-            if not await self._advance():
+            if not await self._advance(looks_ahead=True):
                 break
         return {
             value.offset: value
@@ -60,8 +68,9 @@ class ScannedParts:
             if value.offset in wanted and value.state is State.DATA
         }
 
-    async def _advance(self) -> bool:
+    async def _advance(self, *, looks_ahead: bool) -> bool:
         """Hold the scan's next list. Return False if the scan has ended or failed."""
+        self._looks_ahead = looks_ahead
         try:
             values = await anext(self._scan, None)
         except CorfuError as error:

@@ -8,7 +8,7 @@ within one wait period.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing
 
 from corfu.client.cluster import Cluster
@@ -19,7 +19,7 @@ from corfu.cluster.layout import Layout
 from corfu.errors import UnavailableError
 from corfu.formats.value import Value
 from corfu.runtime.event_loop import cancel_and_wait
-from corfu.types import Offset
+from corfu.types import Offset, State
 
 _AHEAD_OFFSETS = 1024
 """Number of a chain's offsets that one Read covers."""
@@ -29,12 +29,12 @@ _BEHIND_OFFSETS = 256
 
 
 async def follow(
-    cluster: Cluster, reader: Reader, start: Offset
+    cluster: Cluster, reader: Reader, start: Offset, deliver: Callable[[Value], bool] | None = None
 ) -> AsyncGenerator[list[Value], None]:
     """Yield the values from `start` onwards, in order and without gaps, indefinitely.
 
     JUNK, TRIMMED and LOST values are included, as in `Reader.windows`. There is no timeout: while
-    the cluster is unreachable, it waits.
+    the cluster is unreachable, it waits. For `deliver`, see `ScanRules`.
     """
     at = start
     backoff = cluster.backoff()
@@ -51,8 +51,9 @@ async def follow(
             # Without a timeout, `windows` returns only after it has read the whole range.
             at = max(at, known)
             continue
+        follower = _TailFollower(cluster, reader, layout, at, deliver)
         try:
-            async with aclosing(_TailFollower(cluster, reader, layout, at).values()) as batches:
+            async with aclosing(follower.values()) as batches:
                 async for values in batches:
                     at = Offset(values[-1].offset + 1)
                     backoff = cluster.backoff()
@@ -66,12 +67,20 @@ async def follow(
 class _TailFollower:
     """Follower of one layout's open segment. Ends with `Retry` on a failure or a newer layout."""
 
-    def __init__(self, cluster: Cluster, reader: Reader, layout: Layout, start: Offset) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        reader: Reader,
+        layout: Layout,
+        start: Offset,
+        deliver: Callable[[Value], bool] | None,
+    ) -> None:
         self._cluster = cluster
         self._reader = reader
         self._settings = cluster.settings
         self._layout = layout
-        self._next = start
+        self._next = self._yielded_until = start
+        self._deliver, self._is_waiting = deliver, False
         self._values: dict[Offset, Value] = {}
         self._bytes = 0
         self._error: BaseException | None = None
@@ -90,14 +99,21 @@ class _TailFollower:
                 self._start_task(self._follow_chain(span))
             self._start_task(self._close_gaps(spans))
             while True:
-                values = self._take_contiguous()
-                if values:
+                if self._yielded_until < self._next:
+                    # The callers restart a scan after the last offset that they have seen.
+                    self._yielded_until = self._next
+                    yield [Value(Offset(self._next - 1), State.DATA)]
+                elif values := self._take_contiguous():
                     yield values
                 elif self._error is not None:
                     raise self._error
                 else:
                     self._changed.clear()
-                    await self._changed.wait()
+                    self._is_waiting = True
+                    try:
+                        await self._changed.wait()
+                    finally:
+                        self._is_waiting = False
         finally:
             await cancel_and_wait(*self._tasks)
 
@@ -110,13 +126,23 @@ class _TailFollower:
             self._bytes -= value.size
             at = Offset(at + 1)
         if taken:
-            self._next = at
+            self._next = self._yielded_until = at
             self._drained.set()
         if values:
             self._stalled.set()
         return taken
 
+    def _deliver_directly(self, value: Value) -> bool:
+        """Offer an entry to the reader if nothing can precede it: rule `direct-keeps-order`."""
+        is_next = value.offset == self._next and value.state is State.DATA and not self._values
+        if not (is_next and self._is_waiting and self._deliver and self._deliver(value)):
+            return False
+        self._next = Offset(value.offset + 1)
+        return True
+
     def _buffer_values(self, values: list[Value]) -> None:
+        if len(values) == 1 and self._deliver_directly(values[0]):
+            return
         for value in values:
             if value.offset >= self._next and value.offset not in self._values:
                 self._values[value.offset] = value

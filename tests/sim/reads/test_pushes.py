@@ -1,16 +1,22 @@
-"""Tail units push entries to stream followers, which handle whatever the network does to them."""
+"""Tail units push entries to followers, which handle whatever the network does to them."""
 
 from __future__ import annotations
 
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from corfu.client.reads.filtered import _SegmentScan
-from corfu.errors import UsageError
+from corfu.client.reads.follow import _TailFollower
+from corfu.errors import ConflictError, UsageError
 from corfu.fastpath import native
+from corfu.formats.labels import Label, encode_headers
+from corfu.formats.large import LargeAppend
 from corfu.messages import Entries, ReadFiltered
 from corfu.scans.direct import DirectDelivery
+from corfu.scans.scanned_parts import ScannedParts
+from corfu.scans.scanner import Scanner
 from corfu.storage_units.handlers.reads import FilteredReadHandler
 from tests.planted.planting import edit, plant
 from tests.sim.filtered_reads import run
@@ -19,18 +25,20 @@ BOTH_PATHS = pytest.mark.parametrize("native_share", [0.0, 1.0])
 
 
 class Follower:
-    """Follows a stream, counts its Reads, and can hold back the replies."""
+    """Follows a stream or the whole log, counts its Reads, and can hold back the replies."""
 
-    def __init__(self, writer, reader):
+    def __init__(self, writer, reader, whole_log):
         self.sent, self.received, self.held = [], [], []
         self.reads = self.replies = self.to_hold = self.pause_s = 0
-        self._stream, self._reader = writer.stream("s"), reader
+        self._stream = writer.stream("s")
+        self._target = writer if whole_log else self._stream
+        self._source = reader if whole_log else reader.stream("s")
         self.release, self._ask = reader.endpoint._deliver, reader.endpoint.ask
         reader.endpoint._deliver, reader.endpoint.ask = self._deliver, self._count
 
     async def start(self):
         await self._stream.create()
-        self.records = self._reader.stream("s").follow(0)
+        self.records = self._source.follow(0)
         self.task = asyncio.create_task(self._follow())
         self.task.add_done_callback(lambda task: task.cancelled() or task.exception())
         await asyncio.sleep(0.15)
@@ -41,7 +49,8 @@ class Follower:
     async def append(self, count=1, size=0):
         for _ in range(count):
             self.sent.append(b"%d" % len(self.sent) + bytes(size))
-            await self._stream.append(self.sent[-1])
+            # Only the records of a stream may exceed an entry.
+            await (self._stream if size else self._target).append(self.sent[-1])
             await asyncio.sleep(0.002)
 
     async def expect_all(self, within_s=0):
@@ -67,9 +76,9 @@ class Follower:
             self.release(message, *rest)
 
 
-def follow(steps, native_share=1.0, chains=1):
+def follow(steps, native_share=1.0, chains=1, whole_log=False):
     async def started(_world, writer, reader):
-        await steps(await Follower(writer, reader).start(), writer, reader)
+        await steps(await Follower(writer, reader, whole_log).start(), writer, reader)
 
     run(started, chains=chains, native_share=native_share)
 
@@ -214,7 +223,79 @@ def test_closing_the_log_fails_a_waiting_follower_without_cancelling_its_task():
     follow(steps)
 
 
+async def continue_after_a_refusal(follower, _writer, reader):
+    follower.to_hold = 1
+    await follower.append()
+    message, *rest = follower.held[0]
+    follower.release(replace(message, epoch=message.epoch + 1), *rest)
+    await follower.append(2)
+    await follower.expect_all(within_s=1)
+    assert reader.internals.reads.records == len(follower.sent)
+
+
+async def receive_in_reverse_order(follower, *_):
+    follower.to_hold = 3
+    await follower.append(3)
+    for held in reversed(follower.held):
+        follower.release(*held)
+        await asyncio.sleep(1e-6)
+    await follower.expect_all()
+
+
+async def receive_large_append(follower, *_):
+    await follower.append(size=1_100_000)
+    await follower.append()
+    await follower.expect_all(within_s=0.1)
+
+
+async def stop_at_a_main_entry_that_lists_another_entry(follower, writer, reader):
+    follower.to_hold = 2
+    large = LargeAppend([b"data"], encode_headers([Label(key=b"key")]), 0)
+    await writer.append_entry(large.main_entry([await writer.tail() + 1]))
+    await writer.append(b"no part")
+    await reader.tail()
+    for held in follower.held:
+        follower.release(*held)
+        await asyncio.sleep(1e-6)
+    await follower.expect_all(within_s=1)
+    assert isinstance(follower.task.exception(), ConflictError)
+
+
+@pytest.mark.more
+@BOTH_PATHS
+@pytest.mark.parametrize("chains", [1, 2])
+@pytest.mark.parametrize(
+    "steps",
+    [
+        receive_in_one_turn,
+        receive_in_reverse_order,
+        receive_large_append,
+        continue_after_a_refusal,
+        stop_at_a_main_entry_that_lists_another_entry,
+    ],
+)
+@pytest.mark.rule("direct-keeps-order")
+def test_follower_of_the_whole_log_gets_each_record_once_and_in_order(steps, chains, native_share):
+    follow(steps, native_share, chains, whole_log=True)
+
+
 PLANTED = {
+    "direct-before-missing-entry": (
+        edit(_TailFollower, "_deliver_directly", ("value.offset == self._next", "planted(True)")),
+        (receive_in_reverse_order, 1.0, 1, True),
+    ),
+    "direct-progress-is-not-reported": (
+        edit(_TailFollower, "values", ("self._yielded_until < self._next", "planted(False)")),
+        (continue_after_a_refusal, 1.0, 1, True),
+    ),
+    "direct-with-labels": (
+        edit(Scanner, "_select_pushed", ("value.headers", "planted(False)")),
+        (stop_at_a_main_entry_that_lists_another_entry, 1.0, 1, True),
+    ),
+    "direct-during-look-ahead": (
+        edit(ScannedParts, "_advance", ("= looks_ahead", "= planted(False)")),
+        (stop_at_a_main_entry_that_lists_another_entry, 1.0, 1, True),
+    ),
     "direct-before-other-chain": (
         edit(_SegmentScan, "_deliver_directly", ("chain.reached < value.offset", "planted(False)")),
         (lose_and_repeat_a_push, 1.0, 2),

@@ -2,6 +2,7 @@
 
 import pytest
 
+from corfu.api.backend import STRICT
 from corfu.errors import ConflictError, OldReplicaError, UnavailableError
 from corfu.formats.value import Value
 from corfu.scans.scanned_parts import ScannedParts
@@ -17,7 +18,7 @@ async def started(*ranges, error=None, size=1):
         if error is not None:
             raise error
 
-    scanned = ScannedParts(scan())
+    scanned = ScannedParts(lambda _rules: scan(), STRICT)
     lists = scanned.lists()
     await anext(lists)
     return scanned, lists
