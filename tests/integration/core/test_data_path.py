@@ -242,12 +242,14 @@ async def test_indexes_are_built_without_pausing_the_thread(opened, monkeypatch)
             pausing_tasks.add(task and task.get_name())
 
         monkeypatch.setattr(driver, "_loop", NotingCalls(driver._loop, on_pause, driver._guarded))
-        while not (core.store.files.indexed and core.stream_index.files):
+        # Housekeeping pauses it for a finished file, which shows that the test notices pauses.
+        while not (
+            core.store.files.indexed and core.stream_index.files and "housekeeping" in pausing_tasks
+        ):
             for _ in range(500):
                 unit.client.send()
                 await unit.client.wait()
             await unit.ask(Bench(1).probe_message(closed_until=unit.client.sent))
-        assert "housekeeping" in pausing_tasks
         assert not pausing_tasks & {"index", "stream index", "disk check"}
 
 
