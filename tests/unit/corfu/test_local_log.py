@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from contextlib import closing
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from corfu.errors import (
     UsageError,
 )
 from corfu.tools.lab.sim.machine.disk import SimDisk
+from corfu.tools.lab.sim.machine.loop import VirtualLoop
 from corfu.types import Offset, Position, State
 from tests.unit.corfu.fake_local_log import fake_log
 
@@ -119,7 +121,13 @@ async def test_local_failed_disk_fails_all_calls_with_the_right_error() -> None:
     await log.close()
 
 
-async def test_local_full_disk_refuses_appends_and_still_trims() -> None:
+def test_local_full_disk_refuses_appends_and_still_trims() -> None:
+    # In real time, a stall of the test would make the timeouts expire before the disk is full.
+    with closing(VirtualLoop()) as loop:
+        loop.run_until_complete(fill_disk_and_trim())
+
+
+async def fill_disk_and_trim() -> None:
     disk = SimDisk(capacity_bytes=5 << 16)
     log, _ = fake_log(disk)
     full = [log.append(bytes(8000), timeout=0.2) for _ in range(100)]
