@@ -84,7 +84,8 @@ def test_table_put_refuses_an_oversized_input(cluster):
 
 @pytest.mark.parametrize("way", ["", "--serial", "--batch 3 --inflight 2", "--rate 100"])
 def test_bench_appends_records_with_keys(cluster, way):
-    name, span = f"bench{len(way)}", f"--seconds 0.3 --warmup 0 --cluster {cluster}"
+    # The warm-up covers the creation of the stream, for which the first record waits.
+    name, span = f"bench{len(way)}", f"--seconds 0.3 --warmup 2 --cluster {cluster}"
     told(cluster, f"bench append --stream {name} --keys 2 --size 10 {span} {way}")
     assert told(cluster, f"read --stream {name} -n 3 -f %k,") == b"00000000,00000001,00000000,"
 
