@@ -248,8 +248,6 @@ class ServerRun:
 
         If that needs disk space, wait for it. A signal meanwhile raises the OSError.
         """
-        if (module := self.ports["native"]) is not None:
-            module.run_last()
         for number in (signal.SIGTERM, signal.SIGINT):
             self.ports["loop"].add_signal_handler(number, self.end)
         try:

@@ -142,12 +142,6 @@ fn pausing(
     })
 }
 
-/// See `scheduling::run_last`.
-#[pyfunction]
-pub fn run_last() {
-    scheduling::run_last();
-}
-
 /// A context in which Python uses a data path's state without pausing its thread. Each call of a
 /// method is atomic, but the state may change between two calls. It must not contain an `await`.
 #[pyclass(frozen)]

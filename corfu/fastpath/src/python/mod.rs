@@ -124,7 +124,6 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(batch_search::find_time, module)?)?;
     module.add_function(wrap_pyfunction!(batch_search::find_invalid_records, module)?)?;
     module.add_function(wrap_pyfunction!(allocator::keep_freed_memory, module)?)?;
-    module.add_function(wrap_pyfunction!(data_path::run_last, module)?)?;
     module.add_function(wrap_pyfunction!(page_cache::read_cached, module)?)?;
     module.add("Submitted", submitted::Submitted::class(module.py())?)?;
     module.add_class::<data_path::ConcurrentSection>()?;
