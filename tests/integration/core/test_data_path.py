@@ -246,8 +246,9 @@ async def test_indexes_are_built_without_pausing_the_thread(opened, monkeypatch)
         while not (
             core.store.files.indexed and core.stream_index.files and "housekeeping" in pausing_tasks
         ):
-            for _ in range(500):
-                unit.client.send()
+            for _ in range(50):
+                for _ in range(20):
+                    unit.client.send()
                 await unit.client.wait()
             await unit.ask(Bench(1).probe_message(closed_until=unit.client.sent))
         assert not pausing_tasks & {"index", "stream index", "disk check"}
