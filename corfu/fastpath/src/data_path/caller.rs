@@ -4,7 +4,7 @@
 //! a use for it. A caller returns it after anything unusual, and the loop continues the append
 //! (rule `caller-owns-idle-client`).
 
-use std::io::{self, Read, Write};
+use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use crate::client::append::{Appended, Client};
 use crate::data_path::ownership::{Owner, Ownership};
-use crate::data_path::server::{Guard, ignoring_would_block, locked};
+use crate::data_path::server::{Guard, locked};
+use crate::data_path::wakeups::{self, wake};
 use crate::link::endpoint::Endpoint;
 use crate::link::handler::FastPathHandler;
 use crate::link::socket::Socket;
@@ -71,9 +72,7 @@ impl<C, U> CallerPath<C, U> {
         clock: fn() -> f64,
         guard: Guard,
     ) -> io::Result<Self> {
-        let (loop_end, caller_end) = UnixStream::pair()?;
-        loop_end.set_nonblocking(true)?;
-        caller_end.set_nonblocking(true)?;
+        let (loop_end, caller_end) = wakeups::pair()?;
         Ok(Self {
             watch: InputWatch::new(socket.descriptor())?,
             ownership: Ownership::new(socket),
@@ -97,7 +96,7 @@ impl<C, U> CallerPath<C, U> {
     /// Lets callers use the client, unless the last one is still in `append`. Returns true if it did.
     pub fn give(&self) -> io::Result<bool> {
         let Ok(_no_caller) = self.poller.try_lock() else { return Ok(false) };
-        ignoring_would_block((&self.caller_end).read(&mut [0; 16]))?;
+        wakeups::clear(&self.caller_end)?;
         self.watch.set_enabled(true)?;
         self.ownership.give(|_| ());
         Ok(true)
@@ -120,7 +119,7 @@ impl<C, U> CallerPath<C, U> {
     pub fn take(&self) -> io::Result<Report<U>> {
         self.pause();
         self.watch.set_enabled(false)?;
-        ignoring_would_block((&self.loop_end).read(&mut [0; 16]))?;
+        wakeups::clear(&self.loop_end)?;
         Ok(std::mem::take(&mut *locked(&self.report)))
     }
 
@@ -198,11 +197,6 @@ impl<C, U> CallerPath<C, U> {
             || self.client.with(|client| client.has_work_for_python());
         if needs_python { Owner::EventLoop } else { Owner::Threads }
     }
-}
-
-/// Makes the other end of a pair readable.
-fn wake(mut end: &UnixStream) {
-    ignoring_would_block(end.write(&[0])).expect("both ends stay open");
 }
 
 /// A descriptor that is readable while a socket is, unless it is disabled. Unlike an event loop's

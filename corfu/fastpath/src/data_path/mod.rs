@@ -3,6 +3,7 @@
 pub mod caller;
 pub mod ownership;
 pub mod server;
+mod wakeups;
 
 #[cfg(test)]
 mod model;

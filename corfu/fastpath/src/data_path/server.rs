@@ -3,7 +3,7 @@
 //! Control messages are queued for Python, and the data path continues. After a request that only
 //! Python can handle, it hands the state over, so that no later request overtakes that one.
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io;
 use std::mem::ManuallyDrop;
 use std::net::UdpSocket;
 use std::os::fd::{AsRawFd, FromRawFd, RawFd};
@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::data_path::ownership::{Owner, Ownership};
+use crate::data_path::wakeups::{self, wake};
 use crate::link::endpoint::{Endpoint, PARTS_MAX, STREAK_GAP_S_MAX};
 use crate::link::handler::FastPathHandler;
 use crate::link::socket::{Socket, receive_into};
@@ -64,9 +65,7 @@ impl DataPath {
         clock: fn() -> f64,
         guard: Guard,
     ) -> io::Result<Self> {
-        let (loop_end, thread_end) = UnixStream::pair()?;
-        loop_end.set_nonblocking(true)?;
-        thread_end.set_nonblocking(true)?;
+        let (loop_end, thread_end) = wakeups::pair()?;
         let descriptor = socket.descriptor();
         view(descriptor).set_read_timeout(Some(Duration::from_secs_f64(STREAK_GAP_S_MAX)))?;
         let ownership = Ownership::new(Resources { socket, handler: None });
@@ -90,7 +89,7 @@ impl DataPath {
 
     /// Makes `events` unreadable until the next event.
     pub fn clear_events(&self) -> io::Result<()> {
-        ignoring_would_block((&self.loop_end).read(&mut [0; 256]))
+        wakeups::clear(&self.loop_end)
     }
 
     /// See `Ownership::owner`.
@@ -137,7 +136,7 @@ impl DataPath {
         while self.ownership.wait() {
             let has_input = self.wait_for_input(&mut poller);
             if !self.step(|handler, socket| self.receive(handler, socket)) && has_input {
-                self.wake_event_loop();
+                wake(&self.thread_end);
             }
         }
     }
@@ -163,10 +162,6 @@ impl DataPath {
             None => locked(&self.endpoint).recycle(data),
         }
         sender.is_some()
-    }
-
-    fn wake_event_loop(&self) {
-        ignoring_would_block((&self.thread_end).write(&[0])).expect("both ends stay open");
     }
 
     /// Completes the commit that the disk thread has made durable. Returns false if the event loop
@@ -204,7 +199,7 @@ impl DataPath {
             })
         });
         if has_events || next == Some(Owner::EventLoop) {
-            self.wake_event_loop();
+            wake(&self.thread_end);
         }
         next.is_some()
     }
@@ -260,12 +255,4 @@ impl DataPath {
 fn view(descriptor: RawFd) -> ManuallyDrop<UdpSocket> {
     // SAFETY: the caller's descriptor is open, and the view never closes it.
     ManuallyDrop::new(unsafe { UdpSocket::from_raw_fd(descriptor) })
-}
-
-/// A full stream has an unread event already, and an empty one has none to clear.
-pub fn ignoring_would_block(result: io::Result<usize>) -> io::Result<()> {
-    match result {
-        Err(error) if error.kind() != ErrorKind::WouldBlock => Err(error),
-        _ => Ok(()),
-    }
 }
