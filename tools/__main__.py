@@ -8,14 +8,19 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import threading
 from collections.abc import Callable
 
 _INTERRUPTED = 130
+
+_REPEAT_AFTER_S = 0.1
+"""The delay of a repeated Ctrl-C, within which the finalizer that discarded it has returned."""
 
 
 def main() -> None:
     """Run the command and exit."""
     try:
+        sys.unraisablehook = _repeat_discarded_interrupt
         command = load()
         from corfu.runtime.standard_streams import open_standard_streams
 
@@ -24,6 +29,16 @@ def main() -> None:
     except KeyboardInterrupt:
         # Ctrl-C arrived outside the code that handles it itself.
         sys.exit(_INTERRUPTED)
+
+
+def _repeat_discarded_interrupt(discarded: sys.UnraisableHookArgs) -> None:
+    """Python discards what a finalizer or a weak reference's callback raises, even for Ctrl-C."""
+    if discarded.exc_type is not KeyboardInterrupt:
+        sys.__unraisablehook__(discarded)
+        return
+    repetition = threading.Timer(_REPEAT_AFTER_S, os.kill, (os.getpid(), signal.SIGINT))
+    repetition.daemon = True
+    repetition.start()
 
 
 def load() -> Callable[[], None]:

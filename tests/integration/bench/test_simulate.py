@@ -39,13 +39,18 @@ def test_ctrl_c_exits_without_errors_from_worker_processes(
         env=environment(None),
         start_new_session=True,
     )
-    until = time.monotonic() + DEADLINE_S
-    while not has_begun(simulate.pid):
-        assert time.monotonic() < until
-        time.sleep(0.002)
-    time.sleep(after_s)
-    os.killpg(simulate.pid, signal.SIGINT)
-    out, err = simulate.communicate(timeout=DEADLINE_S)
+    with simulate:
+        try:
+            until = time.monotonic() + DEADLINE_S
+            while not has_begun(simulate.pid):
+                assert time.monotonic() < until
+                time.sleep(0.002)
+            time.sleep(after_s)
+            os.killpg(simulate.pid, signal.SIGINT)
+            out, err = simulate.communicate(timeout=DEADLINE_S)
+        finally:
+            if simulate.returncode is None:
+                os.killpg(simulate.pid, signal.SIGKILL)
     # The interpreter dies of the signal if it arrives during exec'd code, as in imports.
     assert simulate.returncode in (130, -signal.SIGINT), (out, err)
     assert b"Traceback" not in err

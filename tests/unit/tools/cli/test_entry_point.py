@@ -37,6 +37,38 @@ def test_interrupt_while_a_module_is_imported_ends_it_in_silence(module: str) ->
     assert (result.returncode, result.stdout, result.stderr) == (130, b"", b"")
 
 
+IN_FINALIZER = """
+import sys
+from corfu.tools.cli.main import cli
+class Finalized:
+    def __del__(self):
+        raise {error}
+cli.callback = lambda: bool(Finalized())
+sys.argv = ["corfu", "tail", "--cluster", "127.0.0.1:9", "--timeout", "{timeout_s}"]
+from corfu.tools.__main__ import main
+main()
+"""
+
+
+@pytest.mark.more
+def test_interrupt_that_a_finalizer_discards_still_ends_it_in_silence() -> None:
+    script = IN_FINALIZER.format(error="KeyboardInterrupt", timeout_s=600)
+    result = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, timeout=60, check=False
+    )
+    assert (result.returncode, result.stdout, result.stderr) == (130, b"", b"")
+
+
+@pytest.mark.more
+def test_other_errors_of_finalizers_are_still_printed() -> None:
+    script = IN_FINALIZER.format(error="LookupError", timeout_s=0.1)
+    result = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, timeout=60, check=False
+    )
+    assert result.returncode == 3, "no replica answers"
+    assert b"LookupError" in result.stderr
+
+
 @pytest.mark.more
 def test_ignored_interrupts_stay_ignored_while_it_loads() -> None:
     script = "import signal\nsignal.signal(signal.SIGINT, signal.SIG_IGN)\n"
