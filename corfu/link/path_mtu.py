@@ -138,7 +138,7 @@ class PathProber:
         self._schedule_confirmation(now)
         if self.raiser is not None:
             self._sample_at = now + _SAMPLE_S
-        self.deadline = min(self.deadline, self._round_at, self._sample_at)
+        self._update_deadline()
 
     def tick(self, now: float) -> None:
         """Take a sample and send probes, if they are due."""
@@ -146,10 +146,13 @@ class PathProber:
             self._sample(now)
         if now >= self._round_at:
             self._run_round(now)
-        self.deadline = min(self._round_at, self._sample_at)
         if self.raiser is not None:
             self.raiser.tick(now)
-            self.deadline = min(self.deadline, self.raiser.deadline)
+        self._update_deadline()
+
+    def _update_deadline(self) -> None:
+        raiser_at = math.inf if self.raiser is None else self.raiser.deadline
+        self.deadline = min(self._round_at, self._sample_at, raiser_at)
 
     def _run_round(self, now: float) -> None:
         """Continue the searches, and start those that are due."""
@@ -164,9 +167,13 @@ class PathProber:
                 self._start(to, timer.request, self.sizes.configured, now)
         for to in list(islice(self._unconfirmed, _STARTS_MAX)):
             self._confirm(to, *self._unconfirmed.pop(to), now)
+        self._round_at = max(now + ROUND_S, self._next_due(now))
+
+    def _next_due(self, now: float) -> float:
+        """Return when a round next has work to do."""
         raise_at = min((timer.due for timer in self._raise_timers.values()), default=math.inf)
-        next_at = now if self._searches or self._unconfirmed else min(raise_at, self._confirm_at)
-        self._round_at = max(now + ROUND_S, next_at)
+        search_at = min((each.next_at for each in self._searches.values()), default=math.inf)
+        return now if self._unconfirmed else min(raise_at, search_at, self._confirm_at)
 
     def on_ack(self, sender: Address, serial: int, size: int, now: float) -> None:
         """Handle the acknowledgement of a probe of `size` bytes."""
@@ -180,10 +187,14 @@ class PathProber:
             del self._searches[sender]
             if size > self.sizes.limit(sender):
                 self._restore(sender)
+            if not self._searches:
+                self._round_at = max(self._round_at, self._next_due(now))
         elif size < search.target and size in self.sizes.usable:
             search.largest_acked = max(search.largest_acked, size)
             search.is_round_acked = True
             search.heard_at = search.next_at = now
+            self._round_at = min(self._round_at, now + ROUND_S)
+        self._update_deadline()
 
     def _schedule_confirmation(self, now: float) -> None:
         self._confirm_at = min(self._confirm_at, now + CONFIRM_S)
@@ -239,12 +250,12 @@ class PathProber:
         if search.losses >= LOSSES_MAX:
             del self._searches[to]
             self._reduce(to, search, now)
-        elif silent_s >= SILENT_S_MAX:
+        elif now >= search.heard_at + SILENT_S_MAX:
             # The peer has stopped or is cut off. If it returns, its path is probed again.
             del self._searches[to]
             self._restore(to)
         elif now >= search.next_at:
-            search.next_at = now + silent_s
+            search.next_at = min(now + silent_s, search.heard_at + SILENT_S_MAX)
             # In ascending order, no two probes are combined by segmentation offload.
             smaller = (size for size in self.sizes.usable if size < search.target)
             for size in (*smaller, search.target):

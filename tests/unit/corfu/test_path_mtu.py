@@ -83,6 +83,19 @@ def test_ordinary_loss_does_not_keep_the_size_low(loss, reduced_s_max):
     assert reduced_s <= reduced_s_max
 
 
+@pytest.mark.parametrize(("limit", "ticks_max"), [(65_000, 1), (0, 8)])
+def test_probe_of_a_sound_path_or_a_stopped_peer_needs_few_timers(monkeypatch, limit, ticks_max):
+    world = LimitedWorld(1)
+    a, _ = world.host(A, JUMBO), world.host(B, JUMBO, answer)
+    a.ask(B, write(a, bytes(5000), 0))
+    world.run(lambda: bool(a.answered), limit_s=1)
+    world.limit, ticks, tick = limit, [], a.link.paths.tick
+    monkeypatch.setattr(a.link.paths, "tick", lambda now: ticks.append(tick(now)))
+    world.run_for(10)
+    assert 1 <= len(ticks) <= ticks_max
+    assert a.link.deadline is None
+
+
 def test_short_replies_to_an_unvalidated_address_cause_no_probe():
     world = LimitedWorld(1)
     a = world.host(A)
