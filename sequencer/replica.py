@@ -635,6 +635,12 @@ class ReplicaCore:
         self.paxos_changed()
         return self._out.drain()
 
+    def reserve_early(self, now: float) -> list[Effect]:
+        """Propose the next window if it is nearly due, to share another command's Paxos round."""
+        if not self._paused:
+            self._reserve(now, is_early=True)
+        return self._out.drain()
+
     def resume_requests(self, now: float) -> list[Effect]:
         """Continue the requests for which a task of the term has returned a result."""
         self.requests.resume(now)
@@ -1007,15 +1013,15 @@ class ReplicaCore:
             self._token_handler is not None and self._token_handler.epoch != self.state.active.epoch
         )
 
-    def _reserve(self, now: float) -> None:
+    def _reserve(self, now: float, *, is_early: bool = False) -> None:
         handler = self._token_handler
         if handler is None:
             return
         with self._concurrently:
-            is_due = handler.window_wanted(now) is not None
+            is_due = handler.window_wanted(now, is_early=is_early) is not None
         if not (is_due and self.state.active.open_segment.chains):
             return
-        if (until := handler.reserve(now)) is None:
+        if (until := handler.reserve(now, is_early=is_early)) is None:
             return
         epoch, ballot = handler.epoch, self._paxos.ballot
 

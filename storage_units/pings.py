@@ -37,8 +37,8 @@ _RTT_DECAY = 0.9
 _EARLY_FRACTION = 0.2
 """Fraction of the time between rounds by which a round may start early, to share a wake-up."""
 
-_IDLE_INTERVALS = 20
-"""Ping intervals between rounds while the unit is idle, when no client is waiting for a forward."""
+_IDLE_S = 5.0
+"""Time between rounds while the unit is idle, when no client is waiting for a forward."""
 
 
 class _Successor(Struct):
@@ -120,7 +120,7 @@ class SuccessorMonitor:
 
     @property
     def _round_interval_s(self) -> float:
-        return self._interval_s * (_IDLE_INTERVALS if self._idle else 1)
+        return _IDLE_S if self._idle else self._interval_s
 
     def _ping_all(self, now: float) -> list[Effect]:
         self._last_round_at = now

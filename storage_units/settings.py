@@ -104,13 +104,17 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
     read_offsets_max: int = 4096
     """Maximum offsets of the chain that one Read examines."""
 
-    ping_interval_s: float = 0.25
-    """Interval between pings to the successor in each chain."""
+    ping_interval_s: float = 0.35
+    """Interval between pings to the successor in each chain.
+
+    Like `housekeeping_idle_s`, it ends with the leader's next probe, which is due a little earlier
+    (rule `control-work-shares-rounds`).
+    """
 
     housekeeping_s: float = 0.05
     """Interval between housekeeping passes over finished journal files, while work is pending."""
 
-    housekeeping_idle_s: float = 0.25
+    housekeeping_idle_s: float = 0.35
     """Housekeeping interval when no work is pending, but entries arrive or disk space is low."""
 
     housekeeping_rest_s: float = 1.0

@@ -208,7 +208,7 @@ class TokenHandler:
         """When the oldest waiting request times out."""
         return next(iter(self._waiting.values()))[2] if self._waiting else None
 
-    def window_wanted(self, now: float) -> int | None:
+    def window_wanted(self, now: float, *, is_early: bool = False) -> int | None:
         """Return the size of the window that `reserve` would add, or None if none is due."""
         grants = self.grants
         if grants.reserving:
@@ -216,16 +216,16 @@ class TokenHandler:
         # Offsets that are skipped before the next grant do not count as room.
         size = grants.window(now) + self.outage.chain_count
         left = grants.window_end - grants.next
-        return None if left - self._wanted > size // 2 else size
+        return None if left - self._wanted > (size if is_early else size // 2) else size
 
-    def reserve(self, now: float) -> Offset | None:
+    def reserve(self, now: float, *, is_early: bool = False) -> Offset | None:
         """Return the next window end to propose; None if enough is left or one is in flight.
 
         The next window is reserved when half of the current one is left, so that no client waits
-        for it.
+        for it. With `is_early`, both that limit and the new end are half a window further away.
         """
         grants = self.grants
-        if (size := self.window_wanted(now)) is None:
+        if (size := self.window_wanted(now, is_early=is_early)) is None:
             return None
         grants.reserving = True
         if self._ran_out:
@@ -237,7 +237,7 @@ class TokenHandler:
             shorter = grants.window_min - grants.window_min // 8
             grants.window_min = max(self._settings.window_offsets_min, shorter)
         self._ran_out = False
-        wanted = grants.next + self._wanted + size
+        wanted = grants.next + self._wanted + size + (size // 2 if is_early else 0)
         return Offset(max(grants.window_end, min(wanted, grants.window_end + WINDOW_OFFSETS_MAX)))
 
     def reserved(self, until: Offset | None, now: float) -> list[TokenReply]:

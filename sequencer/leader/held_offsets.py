@@ -1,6 +1,6 @@
 """Sampling of the offsets that clients hold: granted, but still empty at the head of their chain.
 
-Grants and writes do no work for this. A head gets five requests a second while the log grows.
+Grants and writes do no work for this. A head gets a request with each probe while the log grows.
 """
 
 from __future__ import annotations
@@ -11,8 +11,11 @@ from corfu.types import Offset
 
 from .context import TermContext
 
-_BUSY_S = 0.19
-"""The usual interval. It is short enough to see an offset before a reader fills it."""
+_BUSY_S = 0.35
+"""The usual interval, which ends with the next probe round (rule `control-work-shares-rounds`)."""
+
+_SLOW_S = 0.19
+"""The interval while a slow client is known. It ends before a reader fills the client's offset."""
 
 _HELD_S = 0.047
 """The interval while an offset is held, which is the precision of the measured times."""
@@ -32,11 +35,12 @@ async def sample_held_offsets(context: TermContext, layout: Layout, chain: int) 
     try:
         while True:
             await context.driver.sleep_coalesced(pause_s)
+            usual_s = _SLOW_S if slow_clients.count(context.now()) else _BUSY_S
             start = max(start, context.state.closed_until_of(*chains[chain]))
             start = Offset(start + (chain - start) % len(chains))
             if (tail := context.core.recent_tail) is None or tail <= start:
                 slow_clients.record_empty(chain, (), context.now())
-                pause_s = _BUSY_S if context.now() - asked_at < _IDLE_AFTER_S else _IDLE_S
+                pause_s = usual_s if context.now() - asked_at < _IDLE_AFTER_S else _IDLE_S
                 continue
             # Ages count up to the request, so that a late reply is not blamed on a client.
             asked_at = context.now()
@@ -45,7 +49,7 @@ async def sample_held_offsets(context: TermContext, layout: Layout, chain: int) 
             offsets = reply.offsets if isinstance(reply, EmptyFound) else ()
             is_held = slow_clients.record_empty(chain, offsets, asked_at)
             if isinstance(reply, EmptyFound):
-                start, pause_s = min(offsets, default=reply.end), _HELD_S if is_held else _BUSY_S
+                start, pause_s = min(offsets, default=reply.end), _HELD_S if is_held else usual_s
             else:
                 pause_s = min(2 * pause_s, _SILENT_S_MAX)
     finally:

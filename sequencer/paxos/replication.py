@@ -23,7 +23,7 @@ from corfu.messages import (
     OpenSlot,
     TakeOver,
 )
-from corfu.sequencer.state.model import Command, Noop, encode
+from corfu.sequencer.state.model import CloseUntil, Command, Noop, ReserveOffsets, encode
 from corfu.types import Ballot, ReplicaId, Slot
 
 from .catchup import CatchupHandler
@@ -42,6 +42,9 @@ _REPEATS = 2.2
 
 _ROUND_TRIP_DECAY = 0.9
 """Factor by which the peak round-trip time decays with each faster acknowledgement."""
+
+_ROUTINE_COMMANDS = (CloseUntil, ReserveOffsets)
+"""The commands that accompany appends. No follower acts on them, so they cause no heartbeat."""
 
 _NEVER = -1e9
 
@@ -78,6 +81,8 @@ class PaxosTerm:
         """The heartbeat round-trip time to the slowest follower."""
         self._pause_until = -math.inf
         """When the next heartbeat is due while all followers are up to date, or minus infinity."""
+        self._awaited_slot = Slot(0)
+        """The slot that all followers must have applied before the heartbeats can pause."""
         self._waiting_longer: set[ReplicaId] = set()
         """Followers whose latest acknowledgement announced the longer idle timeout."""
         self._acked_round: dict[ReplicaId, int] = {}
@@ -119,6 +124,7 @@ class PaxosTerm:
         self._unanswered = {}
         self._round_trip_s = 0.0
         self._pause_until = -math.inf
+        self._awaited_slot = Slot(0)
         self._acked_at = dict.fromkeys(attempt.promises, now)
         self.send_heartbeat(now)
         self.recover_slots(now)
@@ -228,11 +234,15 @@ class PaxosTerm:
         if self._context.phase is not PaxosPhase.LEADING or full:
             done(None)
             return
-        self._propose_value(encode(command), done, now)
+        slot = self._propose_value(encode(command), done, now)
+        if not isinstance(command, _ROUTINE_COMMANDS):
+            self._awaited_slot = slot
 
     def finish(self, slot: Slot, value: bytes) -> ProposalCallback | None:
         """Complete an applied slot; return its callback if the value was proposed here."""
-        return self._proposals.finish(slot, value)
+        done = self._proposals.finish(slot, value)
+        self._pause_until = self._end_of_pause()
+        return done
 
     def overtaken(self) -> bool:
         """Return True if another ballot's value was applied at one of this term's slots."""
@@ -242,9 +252,9 @@ class PaxosTerm:
 
     def _propose_value(self, value: bytes, done: ProposalCallback | None, now: float) -> Slot:
         if self._pause_until > -math.inf:
-            # Followers learn from heartbeats what was chosen.
+            # `tick` retransmits a lost Accept, and its heartbeat tells followers what was chosen.
+            self._heartbeat_at = min(self.deadline, now + self._context.settings.heartbeat_s)
             self._pause_until = -math.inf
-            self._heartbeat_at = now + self._context.settings.heartbeat_s
         proposal = self._proposals.add(value, done, now)
         self._send_accept(proposal.slot, value, frozenset(), now)
         return proposal.slot
@@ -302,6 +312,7 @@ class PaxosTerm:
         kind = EarlyHeartbeat if is_upgraded and now < self._idle_until else Heartbeat
         self.heartbeat_round += 1
         self.round_at = now
+        self._awaited_slot = max(self._awaited_slot, context.applied)
         if not self._proposals:
             # Only `tick` retransmits a lost Accept, so rounds that clients trigger must not delay
             # it.
@@ -365,11 +376,11 @@ class PaxosTerm:
 
     def _end_of_pause(self) -> float:
         context, settings, others = self._context, self._context.settings, self._context.others
-        # Idle: all followers have applied everything, so the next heartbeat carries no news.
+        # Idle: the followers have applied everything except the latest routine commands.
         if (
             context.phase is not PaxosPhase.LEADING
             or self._proposals
-            or any(self._acked_applied.get(each.id) != context.applied for each in others)
+            or any(self._acked_applied.get(each.id, -1) < self._awaited_slot for each in others)
         ):
             return -math.inf
         pause_s = settings.pause_s

@@ -11,9 +11,10 @@ from collections import Counter
 import pytest
 
 from corfu.cluster.features import ClusterFeature
-from corfu.messages import GetTail, Heartbeat, Message, PreVote, Probe
+from corfu.messages import GetTail, HashedAccept, Heartbeat, Message, Ping, PreVote, Probe
 from corfu.runtime.driver import Driver
 from corfu.sequencer import process
+from corfu.sequencer.state.model import Noop
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from tests.unit.sequencer.leader.term_harness import client, core, epoch, in_world, leader
@@ -131,11 +132,11 @@ def test_heartbeat_that_a_follower_did_not_answer_is_repeated_soon() -> None:
 
 def test_followers_of_an_idle_leader_learn_chosen_values_without_delay() -> None:
     pump, number = settled()
-    pump.ask_token(number, 6)
-    pump.run_until(lambda: pump.core(number).state.reserved_until > 8)
-    applied = pump.core(number).paxos.applied
+    pump.run(pump.core(number).paxos.deadline - pump.now + 0.01)
+    before = pump.core(number).paxos.applied
+    pump.act(number, lambda core: core.propose(Noop(), lambda _: None, pump.now))
     pump.run(1.5 * SETTINGS.heartbeat_s)
-    assert all(pump.core(each).paxos.applied == applied for each in pump.nodes)
+    assert all(pump.core(each).paxos.applied == before + 1 for each in pump.nodes)
 
 
 def accept_one_window(pump: ReplicaCluster, number: int) -> None:
@@ -145,6 +146,14 @@ def accept_one_window(pump: ReplicaCluster, number: int) -> None:
     reserved_until = pump.core(number).state.reserved_until
     pump.ask_token(number, reserved_until)
     pump.run_until(lambda: pump.core(number).state.reserved_until > reserved_until)
+
+
+@pytest.mark.rule("control-work-shares-rounds")
+def test_followers_learn_of_a_window_with_the_next_usual_heartbeat() -> None:
+    pump, number = settled()
+    accept_one_window(pump, number)
+    assert min(pauses(pump, 1.0)) > SETTINGS.pause_s + 0.1
+    assert len({pump.core(each).paxos.applied for each in pump.nodes}) == 1
 
 
 def test_single_command_of_an_idle_leader_makes_no_follower_probe() -> None:
@@ -229,6 +238,34 @@ def test_idle_cluster_sends_little_and_only_its_leader_needs_a_timer(monkeypatch
 
     monkeypatch.setattr(Driver, "_tick", counted_tick)
     in_world(steps, chains=2, units_per_chain=3)
+
+
+@pytest.mark.more
+@pytest.mark.rule("control-work-shares-rounds")
+def test_steady_appends_meet_few_rounds_of_control_messages(monkeypatch) -> None:
+    received, deliver = [], Driver._deliver
+
+    def recorded_deliver(driver, message, sender, now):
+        received.append((driver.now(), message))
+        deliver(driver, message, sender, now)
+
+    def rounds(*kinds) -> int:
+        times = [at for at, message in received if isinstance(message, kinds)]
+        return 1 + sum(after - before > 0.01 for before, after in itertools.pairwise(times))
+
+    async def steps(world: World) -> None:
+        log, call = await client(world)
+        for seconds in (5.0, 3.0):
+            received.clear()
+            until = world.loop.now + seconds
+            while world.loop.now < until:
+                await call(log.append(b"record"))
+                await asyncio.sleep(0.02)
+        assert 9 <= rounds(Heartbeat, Probe, Ping) <= 11
+        assert 3 <= rounds(HashedAccept) <= 4
+
+    monkeypatch.setattr(Driver, "_deliver", recorded_deliver)
+    in_world(steps, chains=1, units_per_chain=3, window_offsets_min=64)
 
 
 @pytest.mark.more

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from corfu.core.effects import Send
 from corfu.messages import Ping, Pong, SilentUnit
 from corfu.types import Address, RequestId, UnitId
+from tests.unit.storage_units import unit_bench
 from tests.unit.storage_units.unit_bench import LEADER, OTHER, Bench, layout, unit_value, write
+
+SETTINGS = replace(unit_bench.SETTINGS, ping_interval_s=0.25)
 
 
 def test_successor_is_pinged_and_its_silence_reported() -> None:
-    bench = Bench.serving(1, layout(1, [1, 2]))
+    bench = Bench.serving(1, layout(1, [1, 2]), SETTINGS)
     second = unit_value(2).address
     (ping,) = bench.unit.tick(0.0)
     assert isinstance(ping, Send)
@@ -52,7 +56,7 @@ def pings(bench: Bench, until: float, *, answered: bool = True) -> list[float]:
 
 
 def test_successor_is_pinged_less_often_while_idle() -> None:
-    bench = Bench.serving(1, layout(1, [1, 2]))
+    bench = Bench.serving(1, layout(1, [1, 2]), SETTINGS)
     assert len(pings(bench, 3.0)) >= 12
     for _ in range(4):
         bench.maintain()
@@ -63,7 +67,7 @@ def test_successor_is_pinged_less_often_while_idle() -> None:
 
 
 def test_lost_pings_are_retried_and_only_many_losses_count_as_silence() -> None:
-    bench = Bench.serving(1, layout(1, [1, 2]))
+    bench = Bench.serving(1, layout(1, [1, 2]), SETTINGS)
     for _ in range(4):
         bench.maintain()
     assert len(pings(bench, 3.0)) == 1
@@ -79,7 +83,7 @@ def test_lost_pings_are_retried_and_only_many_losses_count_as_silence() -> None:
 
 
 def test_normal_ping_rate_resumes_once_an_entry_is_stored() -> None:
-    bench = Bench.serving(1, layout(1, [1, 2]))
+    bench = Bench.serving(1, layout(1, [1, 2]), SETTINGS)
     for _ in range(4):
         bench.maintain()
     pinged = pings(bench, 3.0)[-1]

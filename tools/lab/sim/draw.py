@@ -518,7 +518,7 @@ def _unit_settings(rng: random.Random) -> UnitSettings:
         copy_s_max=rng.choice((0.5, 10.0)),
         fill_offsets_max=rng.choice((3, 16384)),
         read_offsets_max=rng.choice((1024, 4096)),
-        ping_interval_s=rng.choice((0.1, 0.25, 1.0)),
+        ping_interval_s=rng.choice((0.1, 0.35, 1.0)),
         unprobed_s=rng.choice((0.5, 2.0)),
     )
 
