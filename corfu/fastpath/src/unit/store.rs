@@ -173,13 +173,14 @@ impl Store {
 
     /// Promotes a tentative entry to DATA, because it is durable at every upstream unit.
     pub fn confirm(&mut self, offset: u64) -> Option<TentativeEntry> {
-        let entry = self.tentative.with(|table| table.confirm(offset))?;
+        self.tentative.with(|table| table.get(offset).copied())?;
+        // The cell comes first: once the table lacks the entry, an index file may copy the cell.
         self.index.with(|index| {
             let cell = index.get(offset);
             index.set(offset, cell & !STATE_MASK | DATA)
         });
         self.mark_fresh(offset);
-        Some(entry)
+        self.tentative.with(|table| table.confirm(offset))
     }
 
     /// Journals which entries are no longer tentative, at most once per commit.
@@ -226,4 +227,36 @@ pub fn stored(entry_id: [u8; 16], entry: Bytes) -> StoredEntry {
     let name =
         EntryName { entry_id, digest: tail::body_digest(&entry), length: entry.len() as u64 };
     StoredEntry { name, entry }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::panic::{AssertUnwindSafe, catch_unwind};
+
+    use super::*;
+
+    #[test]
+    fn entry_stays_in_the_table_until_its_cell_is_confirmed() {
+        let name = EntryName { entry_id: [1; 16], digest: 2, length: 3 };
+        let entry = TentativeEntry {
+            name,
+            epoch: 1,
+            serial: 7,
+            commit: 0,
+            confirm_to: None,
+            offered: false,
+        };
+        let index = Shared::new(OffsetIndex::new(1024));
+        let mut store = Store::new(
+            Shared::default(),
+            index.clone(),
+            Shared::new(EntryCache::new([], 0, 0)),
+            Shared::new(TentativeEntries::new([(0, entry)])),
+            Shared::default(),
+            Shared::default(),
+        );
+        // The confirmation stops where it needs the index, which is in use.
+        index.with(|_| catch_unwind(AssertUnwindSafe(|| store.confirm(0))).unwrap_err());
+        assert!(store.tentative.with(|table| table.has_entries_in(7)));
+    }
 }
