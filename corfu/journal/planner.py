@@ -186,6 +186,11 @@ class Journal:
         return self.tail.count > 0 or (self._releases.stale and self._state_fits())
 
     @property
+    def needs_cut(self) -> bool:
+        """Whether a file release is waiting, for which the fast path starts no commit."""
+        return self._releases.stale
+
+    @property
     def committing(self) -> bool:
         """Whether a cut or mark is in flight."""
         return self.tail.commits_begun > self.tail.commits_done

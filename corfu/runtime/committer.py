@@ -64,6 +64,11 @@ class CommitLog(Protocol):
         """The number of commits and marks that are durable."""
         ...
 
+    @property
+    def needs_cut(self) -> bool:
+        """True if a change is waiting for which the fast path starts no commit."""
+        ...
+
     def cut(self) -> tuple[DiskOperation, ...]:
         """Start a commit, and return the operations that make all appends durable.
 
@@ -148,6 +153,7 @@ class Committer:
         self._busy = False
         self._started_at = 0.0
         self._finishing = False
+        self._is_following = False
         self._clean_mark_due = True
         self._mark_timer: asyncio.TimerHandle | None = None
         self._spare_timer: asyncio.TimerHandle | None = None
@@ -171,6 +177,11 @@ class Committer:
         return self._deferred_read_bytes > DEFERRED_READ_BYTES_MAX
 
     @property
+    def can_follow(self) -> bool:
+        """Whether a data-path thread would commit all that ordered sends may wait for."""
+        return not self._journal.needs_cut
+
+    @property
     def wait_s(self) -> float:
         """The age of the commit that the worker is executing; 0 if there is none."""
         return max(0.0, self._loop.time() - self._started_at) if self._busy else 0.0
@@ -192,6 +203,7 @@ class Committer:
 
     def work(self) -> None:
         """Submit the next commit, mark or spare file allocation, if the worker is idle."""
+        self._is_following = False
         if self._busy:
             return
         journal = self._journal
@@ -223,8 +235,7 @@ class Committer:
             await_commits: Arranges another call once that many commits are done.
         """
         journal = self._journal
-        # The thread hands over once it is idle, and `work` then sets the timer again.
-        self._cancel_mark()
+        self._is_following = True
         with self.concurrently:
             while self._deferred:
                 needed = self._deferred[0][0]
@@ -258,7 +269,8 @@ class Committer:
         self._busy = True
         self._started_at = self._loop.time()
         if self._mark_timer is not None:
-            self._cancel_mark()
+            self._mark_timer.cancel()
+            self._mark_timer = None
         if self._worker.run(operations, lambda: self._guarded(self._done)):
             self._committed()
 
@@ -292,17 +304,15 @@ class Committer:
         done = self._journal.commits_done
         self._mark_timer = self._loop.call_later(MARK_IDLE_S, lambda: self._mark_due(done))
 
-    def _cancel_mark(self) -> None:
-        if self._mark_timer is not None:
-            self._mark_timer.cancel()
-            self._mark_timer = None
-
     def _mark_due(self, done: int) -> None:
         self._mark_timer = None
-        if done == self._journal.commits_done and not self._journal.committing:
+        with self.concurrently:
+            is_idle = done == self._journal.commits_done and not self._journal.committing
+        if is_idle:
             self._guarded(self._mark)
-        else:
-            # The fast path has committed in the meantime.
+        elif not self._is_following:
+            # The fast path has committed in the meantime. Once a data-path thread stops doing that,
+            # housekeeping pauses it, and `work` sets the timer again.
             self._schedule_mark()
 
     def _mark(self) -> None:

@@ -1072,7 +1072,8 @@ class Driver:
         thread, shares_journal = data_path.thread, self._committing_core is not None
         if not (shares_journal and thread.is_running):
             committer.work()
-        data_path.run(None if self._drained is not None else self._fast_path_core.active_handler())
+        may_run = self._drained is None and (not shares_journal or committer.can_follow)
+        data_path.run(self._fast_path_core.active_handler() if may_run else None)
         if shares_journal and thread.is_running:
             committer.follow(thread.await_commits)
 

@@ -31,6 +31,7 @@ from tests.unit.storage_units.unit_bench import (
     LEADER,
     Bench,
     layout,
+    read,
     request,
     unit_value,
     write,
@@ -299,6 +300,42 @@ async def test_probe_that_waits_for_a_commit_of_the_thread_is_answered(opened):
                 await unit.client.wait()
                 await asyncio.sleep(0)
             assert isinstance(probing.result(), Probed)
+
+
+async def read_until(unit, holds):
+    """Keep the thread running with reads alone."""
+    while True:
+        await unit.ask(read(unit.client.sent - 1))
+        with unit.process.core.concurrently:
+            if holds():
+                return
+
+
+async def test_last_batch_gets_its_mark_while_only_reads_arrive(opened):
+    async with opened as unit:
+        journal = unit.process.core.store.journal
+        await unit.start_thread()
+        unit.client.send()
+        await unit.client.wait()
+        await read_until(unit, lambda: not (journal.mark_wanted or journal.committing))
+
+
+async def test_files_released_during_a_commit_are_freed_while_only_reads_arrive(opened):
+    async with opened as unit:
+        core, driver, journal = unit.process.core, unit.process.driver, unit.process.core.journal
+        for offset in range(150):
+            message = replace(write(offset, offset + 1, 1, bytes(20_000)), window_end=offset + 1)
+            unit.client.replies[offset] = await unit.ask(message)
+        unit.client.sent = 150
+        await read_until(unit, lambda: core.idle and unit.thread.is_running)
+        probe = replace(Bench(1).probe_message(140), trim_mark=140)
+        driver.run(core.handle(probe, LEADER, driver.now()))
+        driver.flush()
+        # With fsync, the trim mark's commit is still in flight.
+        driver.run(core.tick(driver.now()))
+        driver.flush()
+        probing = asyncio.ensure_future(unit.ask(probe))
+        await read_until(unit, lambda: probing.done() and journal.freed_files >= 2)
 
 
 async def test_timer_that_stops_the_server_does_not_watch_its_closed_socket(opened, monkeypatch):
