@@ -193,6 +193,7 @@ from .state.membership import find_replica
 from .state.mixed_writers import with_plain_writers
 from .state.model import (
     ApplyResult,
+    CloseUntil,
     Command,
     LoseOffsets,
     RegisterUnit,
@@ -632,13 +633,10 @@ class ReplicaCore:
     def propose(self, command: Command, done: ProposalCallback, now: float) -> list[Effect]:
         """Propose a command. `done` gets its result, or None if the result is unknown."""
         self._paxos.propose(command, done, now)
-        self.paxos_changed()
-        return self._out.drain()
-
-    def reserve_early(self, now: float) -> list[Effect]:
-        """Propose the next window if it is nearly due, to share another command's Paxos round."""
-        if not self._paused:
+        if isinstance(command, CloseUntil) and not self._paused:
+            # Rule `control-work-shares-rounds`.
             self._reserve(now, is_early=True)
+        self.paxos_changed()
         return self._out.drain()
 
     def resume_requests(self, now: float) -> list[Effect]:

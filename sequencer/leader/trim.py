@@ -127,7 +127,6 @@ class OffsetCloser:
             for each in self._live_ranges()
         )
         await asyncio.gather(*(self._fill(part) for part in parts if part.start < part.end))
-        context.driver.run(context.core.reserve_early(context.now()))
         # Rule `unsealed-stays-open`.
         command = CloseLiveChains if self._unsealed else CloseUntil
         outcome = await context.decide(command(self._layout.epoch, until))

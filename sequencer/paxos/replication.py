@@ -44,7 +44,7 @@ _ROUND_TRIP_DECAY = 0.9
 """Factor by which the peak round-trip time decays with each faster acknowledgement."""
 
 _ROUTINE_COMMANDS = (CloseUntil, ReserveOffsets)
-"""The commands that accompany appends. No follower acts on them, so they cause no heartbeat."""
+"""The commands that accompany appends. Followers learn of them with the next usual heartbeat."""
 
 _NEVER = -1e9
 

@@ -76,7 +76,8 @@ async def test_follower_whose_loop_is_blocked_after_the_call_misses_nothing(worl
 @reliable
 async def test_new_leader_knows_the_tail_before_its_term(world, is_before_call):
     writer, reader, _ = await two_clients(world)
-    await asyncio.sleep(3)
+    # The old offsets are closed within 3 s, and the followers learn that with the next heartbeat.
+    await asyncio.sleep(3.3)
     if is_before_call:
         world.leader.kill()
     world.network.isolate(address := world.client_addresses[-1])
