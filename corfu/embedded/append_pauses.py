@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from corfu.client.appends.packing import Call, Queue
+from corfu.client.appends.packing import Queue
 from corfu.formats.conditions import RowHashes, stream_hashes
 from corfu.types import StreamId
 
@@ -22,8 +22,6 @@ class AppendPauses:
         self._names: dict[int, str] = {}
         """The streams that conditions may read, by each of their two hashes."""
         self._paused: list[set[str]] = []
-        self.conditional: Call | None = None
-        """The last conditional call, which no pause delays."""
 
     def add_stream(self, name: str, stream: StreamId) -> None:
         """Record that conditions may read a stream."""
@@ -43,20 +41,17 @@ class AppendPauses:
             self._paused.remove(streams)
             self._on_resume()
 
-    def put_conditional(self, call: Call, begun: Call | None) -> None:
-        """Queue a checked call. In a pause, it overtakes all but a large append that has begun."""
-        self.conditional = call
-        if any(self._paused):
-            self._queue.insert(1 if begun and self._queue.first() is begun else 0, call)
-        else:
-            self._queue.put(call)
+    @property
+    def has_paused_stream(self) -> bool:
+        """Whether conditional calls must overtake the plain ones."""
+        return any(self._paused)
 
     def blocks_queue(self) -> bool:
-        """Return True if a queued call writes a paused stream."""
+        """Return True if a queued plain call writes a paused stream."""
         return any(
             getattr(record, "stream", None) in streams
             for streams in filter(None, self._paused)
             for call in self._queue
-            if call is not self.conditional and call.columns
+            if call.columns and not call.is_conditional
             for record in (call.records[:1] if call.only_stream else call.records)
         )

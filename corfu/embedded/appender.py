@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import AsyncIterator, Sequence
+from contextlib import ExitStack, asynccontextmanager
 
 from corfu.client.appends.packing import AnyRecord, Call
 from corfu.client.appends.stream_resolver import StreamResolver
 from corfu.client.appends.unobserved import UnobservedFailures
 from corfu.embedded.context import LocalContext
 from corfu.embedded.journal_writer import JournalWriter
+from corfu.embedded.write_marks import ConditionalCall
 from corfu.errors import AppendUnknownError, NotAppendedError, TableDroppedError, UnavailableError
 from corfu.formats.conditions import PURGE_FENCE, Condition, RowHashes, stream_hashes
 from corfu.formats.labels import NewRecord
@@ -36,11 +37,13 @@ class LocalAppender:
         self._resolver = StreamResolver(
             context.names, context.spawn, on_progress=self._on_progress, refuse=Call.fail
         )
-        self.condition_lock = asyncio.Lock()
-        """Held from the check of a condition until its append ends, and while a name is freed.
-
-        A check first waits for the batch, since an earlier holder may have given up its append.
-        """
+        self._condition_lock = asyncio.Lock()
+        """Held from the check of a condition until its call is queued."""
+        self._plain: set[asyncio.Future[Position]] = set()
+        self._conditional: set[asyncio.Future[Position]] = set()
+        """The futures of the unfinished calls of each kind."""
+        self._follows_plain = False
+        """Whether a conditional call may be queued behind a plain one, which a pause blocks."""
         self._dropped: set[int] = set()
         """The `stream_hashes` of the tables that were dropped since the log was opened."""
         context.names.on_dropped.append(lambda it: self._dropped.update(stream_hashes(it.id)))
@@ -54,9 +57,9 @@ class LocalAppender:
 
         async def acquire() -> Offset | None:
             # The appends that an earlier lock has delayed come first, so that they do not starve.
-            if queued := [call.future for call in self._queue]:
-                await asyncio.wait(queued)
-            async with self.condition_lock:
+            if self._plain:
+                await asyncio.wait(self._plain)
+            async with self.without_conditional_appends():
                 pause = ExitStack()
                 pause.enter_context(self._pauses.pause(streams))
                 released.add_done_callback(lambda _: pause.close())
@@ -65,18 +68,33 @@ class LocalAppender:
 
         return background_task(self._loop, acquire())
 
+    @asynccontextmanager
+    async def without_conditional_appends(self) -> AsyncIterator[None]:
+        """Wait until the conditional appends have ended, and delay new ones during the block.
+
+        One that was given up may still be in the writer's batch.
+        """
+        async with self._condition_lock:
+            await self._wait_for_conditional()
+            yield
+
+    async def _wait_for_conditional(self) -> None:
+        assert self._condition_lock.locked()
+        if self._conditional:
+            await asyncio.wait(self._conditional)
+        self._follows_plain = False
+
     async def wait_for_queue(self, deadline: float) -> None:
-        """Wait for the queued calls, which a conditional append would overtake."""
-        if queued := [call.future for call in self._queue]:
-            _, unfinished = await asyncio.wait(queued, timeout=deadline - self._loop.time())
+        """Wait for the plain calls, which a conditional append would overtake."""
+        if self._plain:
+            _, unfinished = await asyncio.wait(self._plain, timeout=deadline - self._loop.time())
             if unfinished:
                 raise NotAppendedError("not written in time: earlier appends were still queued")
 
     async def append_if(
         self, records: tuple[AnyRecord, ...], condition: Condition, deadline: float
     ) -> tuple[Position, ...]:
-        """See `Backend`. Conditional appends take turns, so each sees all earlier ones."""
-        is_locked = False
+        """See `Backend`. The calls are written in the order of their checks, and share commits."""
         rows, marks = RowHashes.decode(condition.reads, condition.hashes), self._writer.marks
         streams, known = self._pauses.streams_read(rows), self._context.names.known
         ids = {e.stream: known.get(e.stream) for e in records if isinstance(e, NewRecord)}
@@ -86,51 +104,84 @@ class LocalAppender:
                 if streams and is_old and marks.may_have_changed(rows.reads, condition.snapshot):
                     await condition.advance(self._context.tail, deadline)
                     condition.checks_left += 1
-                is_locked = await self.condition_lock.acquire()
-                with self._pauses.pause(streams):
-                    await self._writer.wait_for_batch()
+                async with self._condition_lock:
                     if not self._dropped.isdisjoint(rows.reads | rows.writes):
                         raise TableDroppedError("a table was dropped")
                     for name, id_ in ids.items():
                         if known.get(name) != id_:
                             raise NameReleasedError(f"stream {name} (id {id_}) was deleted")
-                    if not rows.reads.isdisjoint(stream_hashes(PURGE_FENCE)):
-                        # Rule `purge-fences-letters`. Here a purge leaves no mark, and no offset.
-                        await condition.check_log(condition.snapshot, self._context.tail, deadline)
-                    elif marks.may_have_changed(rows.reads, condition.snapshot):
-                        await condition.advance(self._context.tail, deadline)
-                    if self._context.is_stopped or self._context.is_closing:
-                        raise NotAppendedError("the log was closed")
-                    call = self.enqueue(records, deadline, is_conditional=True)
-                    marks.expect(call, rows.writes)
-            return await call.positions()
+                    if streams and self._follows_plain:
+                        await self._wait_for_conditional()
+                    with self._pauses.pause(streams):
+                        if streams and self._writer.large_call is not None:
+                            # A large append is marked only with its last part.
+                            await self._writer.wait_for_batch()
+                        await self._check(condition, rows.reads, deadline)
+                        call = self._enqueue_checked(records, rows.writes, deadline)
         except (TimeoutError, UnavailableError):
             raise NotAppendedError("not written in time: the disk is slow") from None
-        finally:
-            if is_locked:
-                self.condition_lock.release()
+        return await call.positions()
+
+    async def _check(self, condition: Condition, reads: frozenset[int], deadline: float) -> None:
+        """Raise ChangedError unless a condition holds after all calls that will precede its own.
+
+        Those calls are either pending or marked. Unless one of them may have written what the
+        condition reads, this does not wait.
+        """
+        marks, is_fenced = self._writer.marks, not reads.isdisjoint(stream_hashes(PURGE_FENCE))
+        if (
+            is_fenced
+            or marks.is_pending(reads)
+            or marks.may_have_changed(reads, condition.snapshot)
+        ):
+            await self._wait_for_conditional()
+            await self._writer.wait_for_batch()
+            if is_fenced:
+                # Rule `purge-fences-letters`. Here a purge leaves no mark, and no offset.
+                await condition.check_log(condition.snapshot, self._context.tail, deadline)
+            elif marks.may_have_changed(reads, condition.snapshot):
+                await condition.advance(self._context.tail, deadline)
+
+    def _enqueue_checked(
+        self, records: Sequence[AnyRecord], writes: frozenset[int], deadline: float
+    ) -> Call:
+        if self._context.is_stopped or self._context.is_closing:
+            raise NotAppendedError("the log was closed")
+        call = ConditionalCall(records, deadline, self._loop.create_future(), self._loop.time())
+        self._writer.marks.add_pending(call, writes)
+        call.future.add_done_callback(lambda _: self._writer.marks.remove_pending(call))
+        if self._pauses.has_paused_stream:
+            assert not self._follows_plain
+            self._queue.overtake(call, self._writer.large_call)
+        else:
+            self._follows_plain |= bool(self._plain)
+            self._queue.put(call)
+        self._track(call, self._conditional)
+        return call
 
     def enqueue(
-        self,
-        records: Sequence[AnyRecord],
-        deadline: float,
-        *,
-        collecting: bool = False,
-        is_conditional: bool = False,
+        self, records: Sequence[AnyRecord], deadline: float, *, collecting: bool = False
     ) -> Call:
-        """Queue a call, which fails at its deadline."""
+        """Queue a plain call, which fails at its deadline."""
         future = self.failures.new_future(self._loop) if collecting else self._loop.create_future()
         call = Call(records, deadline, future, self._loop.time(), collecting=collecting)
-        expiry = self._loop.call_at(deadline, self._expire, call)
-        call.future.add_done_callback(lambda _: expiry.cancel())
-        if is_conditional:
-            self._pauses.put_conditional(call, self._writer.large_call)
-        else:
-            self._queue.put(call)
-            if call.columns:
-                self._resolver.resolve(call)
-        self._writer.schedule()
+        self._queue.put(call)
+        if call.columns:
+            self._resolver.resolve(call)
+        self._track(call, self._plain)
         return call
+
+    def _track(self, call: Call, unfinished: set[asyncio.Future[Position]]) -> None:
+        """Have a queued call written, and keep it in `unfinished` until it ends or expires."""
+        expiry = self._loop.call_at(call.deadline, self._expire, call)
+
+        def on_done(future: asyncio.Future[Position]) -> None:
+            expiry.cancel()
+            unfinished.remove(future)
+
+        unfinished.add(call.future)
+        call.future.add_done_callback(on_done)
+        self._writer.schedule()
 
     def _expire(self, call: Call) -> None:
         if call in self._writer.calls_in_commit:

@@ -23,7 +23,9 @@ from corfu.stats import AppendStats, ThroughputCounter
 from corfu.types import Offset, Position, State
 
 ENTRY_BYTES_TARGET = 256 << 10
-_ENTRIES_PER_COMMIT = 16
+_COMMIT_BYTES, _ENTRY_COST_BYTES = 16 * ENTRY_BYTES_TARGET, 4 << 10
+"""A commit ends at the first size. Each entry counts as at least the second, for its CPU time."""
+
 _FULL_RETRY_S = 1.0
 _POLL_S = 0.02
 
@@ -315,24 +317,24 @@ class JournalWriter:
             self._complete_entries()
 
     def _complete_entries(self) -> None:
-        for _ in range(_ENTRIES_PER_COMMIT):
+        bytes_left = _COMMIT_BYTES
+        while bytes_left > 0:
             first = self.queue.first()
             if first is None or first.unresolved:
                 return
-            is_blocked = (
-                not (self._context.is_closing or self._large) and self.pauses.blocks_queue()
-            )
-            if is_blocked and first is not self.pauses.conditional:
+            may_pause = not (first.is_conditional or self._context.is_closing or self._large)
+            if may_pause and self.pauses.blocks_queue():
                 return
             if first.is_large:
                 if self._add_large_entry(first):
+                    bytes_left -= ENTRY_BYTES_TARGET
                     continue
                 break
             needed = first.entry_bytes
             room = self._store.entry_room(max(needed, ENTRY_BYTES_TARGET))
             if needed > room:
                 break
-            calls = self.queue.take(0 if is_blocked else min(ENTRY_BYTES_TARGET, room))
+            calls = self.queue.take(0 if first.is_conditional else min(ENTRY_BYTES_TARGET, room))
             timestamp_us = self._context.wall_us()
             id_ = self._store.next.to_bytes(8)
             entry = encode_calls(
@@ -342,6 +344,7 @@ class JournalWriter:
             size, headers = uncompressed_bytes(entry), headers_of(entry)
             value = Value(offset, State.DATA, records, size, timestamp_us, headers=headers)
             self._add_to_batch(value, calls)
+            bytes_left -= max(size, _ENTRY_COST_BYTES)
         if self.queue and not self._batch:
             # No room: a spare journal file is being created, or the disk is full.
             self._retry_later()

@@ -142,7 +142,7 @@ class LocalBackend(Backend):
     async def release_name(self, name: str, deadline: float) -> None:
         """See `Backend`. The stream's id is then treated like that of a dropped table."""
         names = self._names
-        async with self._appender.condition_lock:
+        async with self._appender.without_conditional_appends():
             stream = names.known.get(name)
             if stream is None or not self._is_idle_and_deleted(name, stream):
                 return
@@ -161,7 +161,7 @@ class LocalBackend(Backend):
         if marker is None:
             return
         try:
-            async with asyncio.timeout_at(deadline), self._appender.condition_lock:
+            async with asyncio.timeout_at(deadline), self._appender.without_conditional_appends():
                 await self._writer.wait_for_batch()
                 await self._names.drop(table, self.known, deadline)
         except TimeoutError:
@@ -300,8 +300,8 @@ class LocalBackend(Backend):
     async def _purge_consumers(self) -> None:
         await self.coordinator.announce_purge()
         # Dead letters are conditional appends, so those in flight end first.
-        await self._appender.condition_lock.acquire()
-        self._appender.condition_lock.release()
+        async with self._appender.without_conditional_appends():
+            pass
 
     async def without_internal(
         self, lists: AsyncGenerator[list[Value], None], run: RunLookup

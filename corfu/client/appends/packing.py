@@ -12,7 +12,7 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Callable, Container, Generator, Iterator, Mapping, Sequence
-from itertools import chain, groupby
+from itertools import chain, groupby, takewhile
 from operator import attrgetter
 from typing import TypeVar, cast
 
@@ -150,6 +150,9 @@ class Call(EntrySize):
         *("began", "collecting", "deadline", "entry", "future", "records", "room", "unresolved"),
         "slots",
     )
+
+    is_conditional = False
+    """Whether it is a conditional call in the queue of an embedded log. It gets its own entry."""
 
     def __init__(
         self,
@@ -541,10 +544,11 @@ class Queue:
             self._last_calls[stream] = call
         self.packed += call.packed
 
-    def insert(self, index: int, call: Call) -> None:
-        """Add a call to an ordered queue, behind `index` others."""
+    def overtake(self, call: Call, begun: Call | None) -> None:
+        """Add a call to an ordered queue, directly behind the conditional calls and `begun`."""
         assert self._ordered
-        self._calls.insert(index, call)
+        passed = takewhile(lambda e: not (e.is_conditional or e is begun), reversed(self._calls))
+        self._calls.insert(len(self._calls) - len(list(passed)), call)
         self.packed += call.packed
 
     def submit(self, record: AnyRecord, deadline: float, bytes_target: int) -> Submitted | None:
@@ -624,7 +628,9 @@ class Queue:
             columns |= call.columns
             count += call.count
             runs += call.runs
-            if taken and not _fits(packed, labels, columns, count, runs, bytes_target):
+            if taken and (
+                call.is_conditional or not _fits(packed, labels, columns, count, runs, bytes_target)
+            ):
                 break
             taken.append(call)
             self._drop_first()

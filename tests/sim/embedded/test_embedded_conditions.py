@@ -1,4 +1,4 @@
-"""Changes that have left no record, and must still end an embedded log's conditional appends."""
+"""An embedded log's conditional appends: shared commits, and changes that have left no record."""
 
 import asyncio
 import contextvars
@@ -7,6 +7,7 @@ import pytest
 
 from corfu.errors import ChangedError, UsageError
 from corfu.transactional.dead_letter_commit import FailedRecord, commit_dead_letter
+from corfu.types import Position
 from tests.sim.embedded.logs import embedded_test
 
 
@@ -106,3 +107,82 @@ async def test_conditional_append_that_waits_does_not_write_to_the_table_that_ta
     with pytest.raises(UsageError, match="is a table"):
         await calls[2]
     assert await log.table("s").get("k") is None
+
+
+WRITES = {
+    "put": lambda log, key, tail: log.table("t").put(key, "value"),
+    "transaction": lambda log, key, tail: log.transact(increment, log.table("t"), key),
+    "append": lambda log, key, tail: log.stream("s").append("v", key=key, unchanged_since=tail),
+}
+
+
+async def increment(tx, table, key):
+    tx.put(table, key, str(int(await tx.get(table, key, b"0")) + 1))
+
+
+@pytest.mark.parametrize("kind", WRITES)
+@embedded_test()
+async def test_concurrent_writes_of_different_keys_share_commits_but_not_entries(folder, kind):
+    log, write = await folder.log(), WRITES[kind]
+    await write(log, "first", await log.tail())
+    journal, tail = log.internals.backend.known.store.journal, await log.tail()
+    commits = journal.commits_done
+    await asyncio.gather(*(write(log, f"key-{number}", tail) for number in range(100)))
+    assert journal.commits_done - commits <= 5
+    assert await log.tail() == tail + 100
+
+
+@embedded_test()
+async def test_concurrent_writes_of_one_key_see_each_other(folder):
+    log = await folder.log()
+    await asyncio.gather(*(WRITES["transaction"](log, f"key-{n % 2}", 0) for n in range(20)))
+    assert await log.table("t").items() == [(b"key-0", b"10"), (b"key-1", b"10")]
+    await log.stream("s").append("first")
+    tail = await log.tail()
+    calls = (WRITES["append"](log, f"key-{number % 2}", tail) for number in range(6))
+    results = await asyncio.gather(*calls, return_exceptions=True)
+    assert [type(each) for each in results] == [Position] * 2 + [ChangedError] * 4
+
+
+@pytest.mark.parametrize("is_queued", [False, True])
+@embedded_test()
+async def test_cancelled_write_conflicts_only_if_it_is_committed(folder, is_queued):
+    log = await folder.log()
+    await WRITES["append"](log, "first", await log.tail())
+    tail, tasks = await log.tail(), []
+    folder.worker.pause()
+    for key in ("delays" if is_queued else "key", "key"):
+        tasks.append(asyncio.ensure_future(WRITES["append"](log, key, tail)))
+        await asyncio.sleep(0.1)
+    tasks[is_queued].cancel()
+    last = asyncio.ensure_future(WRITES["append"](log, "key", tail))
+    await asyncio.sleep(0.1)
+    folder.worker.resume()
+    (result, *_) = await asyncio.gather(last, *tasks, return_exceptions=True)
+    assert type(result) is (Position if is_queued else ChangedError)
+    assert len([each async for each in log.stream("s").scan(key="key")]) == 1
+
+
+@embedded_test()
+async def test_transaction_on_a_stream_does_not_follow_the_plain_append_before_a_put(folder):
+    log, resume = await folder.log(), asyncio.Event()
+    stream, table = log.stream("s"), log.table("t")
+    await stream.append("first")
+    await table.create()
+
+    async def count(tx):
+        tx.put(table, "count", str(len(await tx.scan(stream))))
+        await resume.wait()
+
+    counting = asyncio.ensure_future(log.transact(count))
+    await asyncio.sleep(0.1)
+    folder.worker.pause()
+    calls = []
+    for call in (table.put("delays", ""), stream.append("second"), table.put("behind", "")):
+        calls.append(asyncio.ensure_future(call))
+        await asyncio.sleep(0.1)
+    resume.set()
+    await asyncio.sleep(0.1)
+    folder.worker.resume()
+    await asyncio.gather(counting, *calls)
+    assert await table.get("count") == b"2"
