@@ -306,13 +306,34 @@ class Member:
         `stop`, Ctrl-C and a rebalance end it after the record in progress. If the handler writes to
         this log outside `tx`, this method raises UsageError, whatever `tries` and `dead` are.
 
-        All members of the group must use this method. The group can no longer be reset backwards.
-        See `run` for `tries` and `dead`. The writes of a call that raises are discarded, and writes
-        that do not fit in one append count as a failure of their record.
+        All members of the group must use this method or `process_batches`. The group can no longer
+        be reset backwards. See `run` for `tries` and `dead`. The writes of a call that raises are
+        discarded, and writes that do not fit in one append count as a failure of their record.
         """
+        await self._process(handle, None, tries, dead)
+
+    async def process_batches(
+        self,
+        handle: Callable[[Transaction, Sequence[StreamRecord]], object],
+        *,
+        size: int = BATCH_SIZE,
+        tries: int | None = None,
+        dead: Dead = None,
+    ) -> None:
+        """Like `process`, but call `handle(tx, records)` with up to `size` records at a time.
+
+        A batch has the records that have arrived, and never waits for more. The records of each
+        slot are in log order. If a call raises, its writes are discarded, and the batch is halved
+        until the failing record is alone. `tries` and `dead` then apply to that record.
+        """
+        await self._process(handle, BatchOptions.checked(size, 0).size, tries, dead)
+
+    async def _process(
+        self, handle: Handler, batch_size: int | None, tries: int | None, dead: Dead
+    ) -> None:
         self._log.enter()
         job = self._begin_process(handle, tries, dead, lambda: Worker(self, ThreadSafeEvent()))
-        await job.workers[0].process(job, Caller())
+        await job.workers[0].process(job, Caller(), batch_size)
 
     def _begin_process(
         self, handle: Handler, tries: int | None, dead: Dead, new_worker: Callable[[], Worker]
@@ -680,12 +701,13 @@ class Worker:
             self.give_back()
             self._call_thread.close()
 
-    async def process(self, job: HandlerJob, caller: Caller) -> None:
+    async def process(self, job: HandlerJob, caller: Caller, batch_size: int | None) -> None:
         """Process batches exactly once, until the member stops. See `Member.process`."""
         member, log, connection = self._member, self._member._log, self._member._connection
         done = Table(log, connection.done_table, member._options.on_lost)
         options = ProcessOptions(
             job.handle,
+            batch_size,
             job.tries,
             job.dead,
             member._options.group,

@@ -19,6 +19,7 @@ from corfu.runtime.threads import Mailbox, new_mailbox
 from corfu.streams import StreamRecord
 from corfu.sync.tables import BlockingCaller, SyncTransaction
 from corfu.sync.thread import LogThread, run_blocking
+from corfu.transactional.processing import Handler
 from corfu.types import Position
 
 _WAIT_S_MAX = 86_400.0
@@ -101,8 +102,24 @@ class SyncMember:
         dead: Dead = None,
     ) -> None:
         """See `Member.process`. Calls `handle` in this thread, with a `SyncTransaction`."""
+        self._process(handle, None, tries, dead)
+
+    def process_batches(
+        self,
+        handle: Callable[[SyncTransaction, Sequence[StreamRecord]], object],
+        *,
+        size: int = BATCH_SIZE,
+        tries: int | None = None,
+        dead: Dead = None,
+    ) -> None:
+        """See `Member.process_batches`. Calls `handle` in this thread, with a `SyncTransaction`."""
+        self._process(handle, BatchOptions.checked(size, 0).size, tries, dead)
+
+    def _process(
+        self, handle: Handler, batch_size: int | None, tries: int | None, dead: Dead
+    ) -> None:
         job = self._member._begin_process(handle, tries, dead, self._worker)
-        self._thread.run_here(job.workers[0].process(job, BlockingCaller(self._thread)))
+        self._thread.run_here(job.workers[0].process(job, BlockingCaller(self._thread), batch_size))
 
     def _run(
         self,

@@ -40,7 +40,7 @@ from corfu.types import Position
 T = TypeVar("T")
 
 Handler = Callable[..., object]
-"""A function of a transaction and a record. It may be `async`."""
+"""A function of a transaction and a record, or a list of records. It may be `async`."""
 
 PROCESS_BATCH_SIZE = 1000
 
@@ -76,9 +76,13 @@ def decode_done_rows(rows: Mapping[bytes, bytes]) -> tuple[dict[int, Position], 
 
 
 class ProcessOptions(NamedTuple):
-    """The validated arguments of `Member.process`, and the group's name and done table."""
+    """The validated arguments of `Member.process`, and the group's name and done table.
+
+    `batch_size` is None if the handler takes single records instead of lists.
+    """
 
     handle: Handler
+    batch_size: int | None
     tries: int
     dead: str | None
     group: str
@@ -140,7 +144,9 @@ class Processor:
         self._options = options
         self._owner = owner
         self._turns = TurnPolicy(log)
-        self.size = PROCESS_BATCH_SIZE
+        self._call_size = options.batch_size or 1
+        """The number of records per call of the handler, halved to find the one that fails."""
+        self.size = self._size_max = max(PROCESS_BATCH_SIZE, self._call_size)
         """The number of records per transaction, halved when they do not fit in one append."""
         self._reached = 0
         """How many leading records the last attempt has handled, or begun to handle."""
@@ -274,7 +280,7 @@ class Processor:
         finally:
             tx._end()
         if progress.records == self.size:
-            self.size = min(PROCESS_BATCH_SIZE, self.size + self.size // 16 + 1)
+            self.size = min(self._size_max, self.size + self.size // 16 + 1)
         return progress
 
     async def _check_outputs(self, tx: Transaction) -> None:
@@ -338,39 +344,55 @@ class Processor:
     async def _handle(
         self, tx: Transaction, records: list[StreamRecord], processed: set[Position]
     ) -> _Progress:
-        """Handle records until one fails, the time is up or the member is interrupted."""
-        options, call, now = self._options, self._caller.call, self._log.now
-        handled: dict[int, Position] = {}
-        count, calls, failure, until = 0, 0, None, math.inf
-        for record in records:
-            if record.position not in processed:
-                await self._owner.yield_if_due()
-                if now() > until or self._is_interrupted(count):
-                    break
-                self._reached, savepoint = count + 1, tx._savepoint()
-                try:
-                    with FunctionCall(self._log.identity):
-                        work = call(options.handle, tx, record)
-                        if (rest := start_in_context(copy_context(), work)) is not None:
-                            await rest
-                    if tx._unchecked:
-                        await self._caller.in_loop(tx._check_appends(savepoint))
-                except (NotAwaitedError, WriteInTransactionError):
-                    raise
-                except Exception as error:  # noqa: BLE001 - it is retried, raised or a dead letter
-                    tx._roll_back(savepoint)
-                    failure = error
-                tx._raise_failure()
-                if failure is not None:
-                    break
-                calls += 1
-                if calls <= SAMPLE_RECORDS:
-                    until = self._turns.time_limit(tx, calls)
-                handled[record.slot] = record.position
-            count += 1
-        for slot, position in handled.items():
+        """Call the handler until it fails, the time is up or the member is interrupted."""
+        options, now, size_max = self._options, self._log.now, self._options.batch_size
+        indexes = [index for index, each in enumerate(records) if each.position not in processed]
+        new = [records[index] for index in indexes]
+        count, failure, until = 0, None, math.inf
+        while count < len(new):
+            await self._owner.yield_if_due()
+            if now() > until or self._is_interrupted(indexes[count]):
+                break
+            end = min(count + self._call_size, len(new))
+            self._reached = indexes[end - 1] + 1
+            failure = await self._call(tx, new[count:end] if size_max else new[count])
+            if failure is not None:
+                self._call_size = max(1, (end - count) // 2)
+                if end - count > 1:
+                    first = new[count].position
+                    LOG.warning(
+                        "batch of %d records from %s failed: %r", end - count, first, failure
+                    )
+                    failure = None
+                break
+            if size_max:
+                self._call_size = min(2 * self._call_size, size_max)
+            if count < SAMPLE_RECORDS:
+                until = self._turns.time_limit(tx, min(end, SAMPLE_RECORDS))
+            count = end
+        for slot, position in {each.slot: each.position for each in new[:count]}.items():
             tx.put(options.done, *done_row(slot, position))
-        return _Progress(count, failure)
+        return _Progress(indexes[count] if count < len(new) else len(records), failure)
+
+    async def _call(
+        self, tx: Transaction, argument: StreamRecord | list[StreamRecord]
+    ) -> Exception | None:
+        """Call the handler once. If it fails, discard its writes and return its error."""
+        savepoint, failure = tx._savepoint(), None
+        try:
+            with FunctionCall(self._log.identity):
+                work = self._caller.call(self._options.handle, tx, argument)
+                if (rest := start_in_context(copy_context(), work)) is not None:
+                    await rest
+            if tx._unchecked:
+                await self._caller.in_loop(tx._check_appends(savepoint))
+        except (NotAwaitedError, WriteInTransactionError):
+            raise
+        except Exception as error:  # noqa: BLE001 - it is retried, raised or a dead letter
+            tx._roll_back(savepoint)
+            failure = error
+        tx._raise_failure()
+        return failure
 
     async def _give_up(self, record: StreamRecord, error: Exception) -> _Progress | None:
         """Commit a record's dead letter, together with its row of the done table."""

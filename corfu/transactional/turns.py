@@ -102,14 +102,14 @@ class TurnPolicy:
         self._began_at = self._log.now()
         return None if locked is None else locked.result()
 
-    def time_limit(self, tx: Transaction, calls: int) -> float:
-        """Return the time at which to commit. Call this after each of the first calls."""
-        assert 1 <= calls <= SAMPLE_RECORDS
+    def time_limit(self, tx: Transaction, records: int) -> float:
+        """Return the time at which to commit. Call this after the calls for the first records."""
+        assert 1 <= records <= SAMPLE_RECORDS
         log, lock = self._log, self._lock
         # The first reads may be slow, and they fetch the rows of most other records too.
         start = min(self._began_at + tx._read_s, log.now())
         if not lock.is_held:
-            return start + _UNLOCKED_S * (1 if calls < SAMPLE_RECORDS else self._unlocked_share)
+            return start + _UNLOCKED_S * (1 if records < SAMPLE_RECORDS else self._unlocked_share)
         if lock.turn_ends_at is None:
             turn_s = _TURN_FACTOR * (tx._read_s + log.locks.append_s)
             lock.turn_ends_at = start + min(max(_TURN_S_MIN, turn_s), _TURN_S_MAX)

@@ -130,7 +130,7 @@ BUGS = (
     _bug(
         "done-not-skipped",
         "A member handles a record although the done table has it.",
-        *(Processor, "_handle", "not in processed:", "not in processed or planted(True):"),
+        *(Processor, "_handle", "not in processed]", "not in processed or planted(True)]"),
         seconds=2.0,
     ),
     _bug(

@@ -83,10 +83,11 @@ def operations(seed, count):
         "last": (1, lambda: (stream(), rng.choice((None, key())))),
         "read": (2, lambda: (rng.randrange(1000),)),
         "put": (2, lambda: (table(), key(), rng.choice((next(values), next(values), None)))),
+        "put_all": (1, lambda: (table(), {each: next(values) for each in KEYS})),
         "rows": (2, lambda: (table(), key())),
         "transact": (2, lambda: (table(), stream(), key(), next(values))),
         "consume": (4, lambda: (*consumer(GROUPS), rng.choice(("raise", "raise", "skip")))),
-        "project": (2, lambda: (*consumer(PROJECTIONS), rng.choice(TABLES))),
+        "project": (2, lambda: (*consumer(PROJECTIONS), rng.choice(TABLES), rng.choice((0, 3)))),
         "work": (4, lambda: (*consumer(QUEUES), rng.choice(("ack", "ack", "reject", "retry")))),
         "group_lag": (1, lambda: (rng.choice(GROUPS + PROJECTIONS),)),
         "queue_stats": (1, lambda: (rng.choice(QUEUES),)),
@@ -222,6 +223,15 @@ class Session:
         await (log.table(name).delete(key) if value is None else log.table(name).put(key, value))
         self._tables.add(name)
 
+    async def put_all(self, log, seen, name, rows):
+        await log.table(name).create()
+        self._tables.add(name)
+        await asyncio.gather(*(log.table(name).put(*row) for row in rows.items()))
+        seen += await log.table(name).items()
+        # The order of concurrent writes is unspecified, so compaction must remove them.
+        for row in rows.items():
+            await log.table(name).put(*row)
+
     async def rows(self, log, seen, name, key):
         return await log.table(name).get(key), await log.table(name).items()
 
@@ -245,7 +255,7 @@ class Session:
             async for record in member:
                 seen.append(fields(record))
 
-    async def project(self, log, seen, name, streams, start, table):
+    async def project(self, log, seen, name, streams, start, table, size):
         totals = log.table(table)
         self._tables.add(table)
 
@@ -253,9 +263,13 @@ class Session:
             # With several rows, the order of their records would depend on the size of the batches.
             tx.put(totals, "k0", await tx.get(totals, "k0", b"") + record.data)
 
+        async def add_all(tx, records):
+            for record in records:
+                await add(tx, record)
+
         options = {"start": self._offset(start), "idle_timeout": IDLE_S}
         async with log.group(name, streams=streams, **options) as member:
-            await member.process(add)
+            await (member.process_batches(add_all, size=size) if size else member.process(add))
         return await totals.items()
 
     async def work(self, log, seen, name, streams, start, failure):

@@ -40,6 +40,7 @@ from corfu.tools.lab.sim.world import World
 from corfu.tools.lab.workload.recorded_transactions import RecordedTransaction, TransactionRecorder
 from corfu.tools.lab.workload.recorder import Recorder
 from corfu.transactional.tables import Table
+from corfu.transactional.transactions import Transaction
 
 from .cancellation import Canceller
 
@@ -147,6 +148,7 @@ class TransactionWorkload:
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = generator("transactions", world.seed)
+        self._batch_rng = generator("process-batches", world.seed)
         self._history = TransactionHistory(world, AUDIT)
         self._clients = ClientProcesses(world, "transactor")
         self._members = ClientProcesses(world, "member")
@@ -357,7 +359,17 @@ class TransactionWorkload:
 
         async def process() -> None:
             async with log.group(GROUP, streams=[INPUTS], on_lost="skip") as member:
-                await member.process(self._history.recorder(log).handler(handle))
+                handle_one = self._history.recorder(log).handler(handle)
+
+                async def handle_all(tx: Transaction, records: Sequence[StreamRecord]) -> None:
+                    for record in records:
+                        await handle_one(tx, record)
+                    self._world.count("batches handled")
+
+                if size := self._batch_rng.choice((0, 0, 3, 500)):
+                    await member.process_batches(handle_all, size=size)
+                else:
+                    await member.process(handle_one)
 
         while not await self._member_canceller.run(until_available(process), 0.001, 2.0):
             self._world.note("member", "is cancelled and joins again")
