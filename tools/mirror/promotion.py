@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
+from contextlib import suppress
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -11,7 +12,7 @@ from msgspec.structs import replace
 from corfu.admin.waiting import Waiter
 from corfu.client.log_client import LogClient
 from corfu.cluster.skips import first_number, skip_end
-from corfu.errors import UsageError
+from corfu.errors import ChangedError, UsageError
 from corfu.gateway.kafka.broker.offset_skip import skip_kafka_offsets
 from corfu.messages import (
     MIRROR_REGISTRY,
@@ -19,6 +20,7 @@ from corfu.messages import (
     QUEUE_GROUP_SUFFIX,
     GuardedKind,
     SkipOffsets,
+    StreamState,
 )
 from corfu.transactional.guarded import open_guarded
 from corfu.transactional.table_reader import Rows
@@ -43,6 +45,7 @@ from .state import (
     PULSAR_PREFIX,
     STATE_KEY,
     GapError,
+    MirroredStream,
     MirrorState,
     decode_groups,
     decode_state,
@@ -57,6 +60,8 @@ from .store import MirrorStore
 from .subscriptions import promote_subscriptions
 
 _LOSS = "it may repeat records or lack outputs, because this cluster has trimmed or lost offsets"
+
+_POLICY_RETRIES = 3
 
 
 class Promotion:
@@ -149,6 +154,17 @@ async def _skip_kafka_offsets(mirror: PromotedMirror, first_offset: Offset) -> N
         await mirror.complete("offsets", "", [])
 
 
+async def _set_policy(
+    mirror: PromotedMirror, name: str, stream: MirroredStream, state: StreamState
+) -> StreamState:
+    """Copy a stream's policy, although a gateway may store that of its new topic meanwhile."""
+    for _ in range(_POLICY_RETRIES):
+        with suppress(ChangedError):
+            return await copy_policy(mirror.log, stream, state, mirror.options, is_admin=True)
+        state = (await target_states(mirror.log, mirror.spec))[name]
+    return await copy_policy(mirror.log, stream, state, mirror.options, is_admin=True)
+
+
 async def _set_policies(mirror: PromotedMirror) -> None:
     """Set the policies that a mirror without an admin key could not, and update its differences."""
     log, resolved = mirror.log, set()
@@ -158,10 +174,7 @@ async def _set_policies(mirror: PromotedMirror) -> None:
     await activate_for_policies(log, streams.values(), mirror.options)
     for name, state in (await target_states(log, mirror.spec)).items():
         stream = streams[name]
-        if (
-            not state.is_hidden
-            and await copy_policy(log, stream, state, mirror.options, is_admin=True) != state
-        ):
+        if not state.is_hidden and await _set_policy(mirror, name, stream, state) != state:
             # The archive may still have been idle when the mirror stored the difference.
             for earlier in (state, None):
                 text = policy_difference(log, before_promotion(stream), earlier, mirror.options)
