@@ -38,6 +38,8 @@ class StreamChanges:
         self._names = context.names
         self._reader = reader
         self._writer = writer
+        self._first_offsets: dict[StreamId, Offset] = {}
+        """For some streams with a policy, an offset below which they have no record."""
 
     def _is_table(self, stream: StreamId) -> bool:
         return any(each.id == stream for each in self._names.tables)
@@ -52,7 +54,8 @@ class StreamChanges:
         ]
         for name, stream in ids.items():
             if kind := policy_hold(catalog.manifest.state_of(stream).policy):
-                holds.append(Hold(Offset(0), kind, stream, stream_name=name))
+                first = self._first_offsets.get(stream, Offset(0))
+                holds.append(Hold(first, kind, stream, stream_name=name))
         for group, name, offset in self._context.coordinator.held_offsets(only_queues=True):
             if name in ids:
                 queue = group.removesuffix(QUEUE_GROUP_SUFFIX)
@@ -60,6 +63,17 @@ class StreamChanges:
         # Nothing holds the records that are already deleted.
         holds = [replace(e, offset=max(e.offset, catalog.start_of(e.stream))) for e in holds]
         return sorted((each for each in holds if each.offset < end), key=lambda each: each.offset)
+
+    async def _find_first_offsets(self, end: Offset) -> None:
+        """Let the policy of a stream hold only the offsets from its creation on, as in a cluster.
+
+        A stream that was created again after the loss of the names file has earlier records.
+        """
+        for hold in self._holds(end):
+            created = self._names.creation_offset(hold.stream)
+            is_early = hold.kind is not HoldKind.QUEUE and hold.offset < created
+            if is_early and not await self._has_record(hold.stream, hold.offset, created):
+                self._first_offsets[hold.stream] = created
 
     async def set_policy(self, stream: StreamId, policy: StreamPolicy) -> None:
         """See `Backend`."""
@@ -122,6 +136,7 @@ class StreamChanges:
         catalog = self._catalog
         await self.reveal_written(catalog.deleted_streams(), end)
         await prepare_trim(self._context, self._reader, end)
+        await self._find_first_offsets(end)
         log_start = end if force else min((e.offset for e in self._holds(end)), default=end)
         if log_start > catalog.journal_start:
             # This works on a full disk, and older programs understand it.
