@@ -18,7 +18,6 @@ from corfu.journal.format import (
 )
 
 _PAGE_BYTES = 4096
-_LARGE_BATCH_BYTES = 4 * _PAGE_BYTES
 
 
 class JournalTail:
@@ -90,13 +89,12 @@ class JournalTail:
         length = align_sector(self._length)
         header = encode_batch_header(batch, self.serial, self.seed)
         padding = length - self._length
-        # Rule `large-commits-fill-pages`.
-        end = self.position + length
-        rest_of_page = -end % _PAGE_BYTES
-        if length >= _LARGE_BATCH_BYTES and end + rest_of_page <= self.limit:
-            padding += rest_of_page
+        position, end = self.position - len(self._head), self.position + length
+        # Rule `commits-fill-new-pages`.
+        page_end = end + -end % _PAGE_BYTES
+        if position + _PAGE_BYTES <= page_end <= self.limit:
+            padding += page_end - end
         data = b"".join((self._head, header, *self._chunks, bytes(padding)))
-        position = self.position - len(self._head)
         self.position += length
         self.count = 0
         self._head = b""

@@ -40,19 +40,25 @@ def test_tail_is_the_same_in_both(
         assert contents(one) == contents(other)
 
 
-@pytest.mark.rule("large-commits-fill-pages")
+@pytest.mark.rule("commits-fill-new-pages")
 @pytest.mark.parametrize(
-    ("size", "limit", "next_batch", "end"),
-    [(1000, 65536, 2048, 2048), (20_000, 65536, 20992, 24576), (20_000, 24000, 20992, 20992)],
+    ("sizes", "limit", "writes"),
+    [
+        ([1000] * 4, 65536, [(0, 4096), (2048, 3584), (3584, 8192), (5120, 6656)]),
+        ([3400, 100], 65536, [(0, 4096), (4096, 8192)]),
+        ([20_000], 65536, [(0, 24576)]),
+        ([20_000], 24000, [(0, 20992)]),
+    ],
 )
-def test_large_batch_is_written_up_to_the_end_of_its_page(fast_path, size, limit, next_batch, end):
+def test_first_write_to_a_page_covers_all_of_it(fast_path, sizes, limit, writes):
     for tail in JournalTail(), fast_path.JournalTail():
         tail.begin(1, 2, b"h" * 512)
         tail.limit = limit
-        tail.put(JournalRecord(1, 0, 0, 0, bytes(16), b"x" * size, None))
-        position, data = tail.take()
-        assert (position, tail.position) == (0, next_batch)
-        assert data[next_batch:] == bytes(end - next_batch)
+        for size, write in zip(sizes, writes, strict=True):
+            tail.put(JournalRecord(1, 0, 0, 0, bytes(16), b"x" * size, None))
+            position, data = tail.take()
+            assert (position, position + len(data)) == write
+            assert not any(data[tail.position - position :])
 
 
 def answer(tail: JournalTail, name: str, *arguments: object) -> object:

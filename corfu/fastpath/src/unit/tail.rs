@@ -10,7 +10,6 @@ use crate::link::gather::{GatherBuffer, Piece};
 
 const SECTOR_BYTES: usize = 512;
 const PAGE_BYTES: usize = 4096;
-const LARGE_BATCH_BYTES: usize = 4 * PAGE_BYTES;
 const PADDING: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 const BATCH_MAGIC: [u8; 4] = *b"\xb7CJB";
 const BATCH_HEADER_BYTES: usize = 40;
@@ -180,9 +179,9 @@ impl JournalTail {
         data.push(&PADDING[..padded - length]);
         let position = self.position - self.head_bytes as u64;
         self.position += padded as u64;
-        // Rule `large-commits-fill-pages`.
+        // Rule `commits-fill-new-pages`.
         let page_end = self.position.next_multiple_of(PAGE_BYTES as u64);
-        if padded >= LARGE_BATCH_BYTES && page_end <= self.limit {
+        if position + PAGE_BYTES as u64 <= page_end && page_end <= self.limit {
             data.push(&PADDING[..(page_end - self.position) as usize]);
         }
         self.count = 0;
