@@ -75,6 +75,8 @@ class LocalBackend(Backend):
         self.known_ids = self._names.known
         self.guarded = self._names.guarded
         self.on_removed = []
+        self.start_expiry: Callable[[], object] = lambda: None
+        """Called before a table gets a time limit."""
         self.on_dropped = self._names.on_dropped
 
     @property
@@ -263,6 +265,8 @@ class LocalBackend(Backend):
     async def set_policy(self, stream: str, policy: StreamPolicy, deadline: float) -> None:
         """See `Backend`."""
         (id_,) = await self.stream_ids((stream,), deadline, create=False)
+        if policy.expiry_s:
+            self.start_expiry()
         await self._change("change a stream", self._changes.set_policy(id_, policy), deadline)
 
     async def delete_below(

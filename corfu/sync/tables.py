@@ -96,11 +96,15 @@ class SyncTable:
         return self._thread.call(self._table.erase_key(key, purge=purge, timeout=timeout))
 
     def retain(
-        self, *, max_compaction_lag: Duration | None = None, timeout: float | None = None
+        self,
+        *,
+        time: Duration | None = None,
+        max_compaction_lag: Duration | None = None,
+        timeout: float | None = None,
     ) -> None:
         """See `Table.retain`."""
         self._thread.call(
-            self._table.retain(max_compaction_lag=max_compaction_lag, timeout=timeout)
+            self._table.retain(time=time, max_compaction_lag=max_compaction_lag, timeout=timeout)
         )
 
     def watch(

@@ -174,28 +174,35 @@ class Table:
         return until
 
     async def retain(
-        self, *, max_compaction_lag: Duration | None = None, timeout: float | None = None
+        self,
+        *,
+        time: Duration | None = None,
+        max_compaction_lag: Duration | None = None,
+        timeout: float | None = None,
     ) -> None:
-        """Set how long the archive may keep replaced and deleted values. Rows are never affected.
+        """Replace how long the table keeps its rows, and their replaced and deleted values.
 
         In a cluster, this needs an admin key and an archiver. It creates the table if
         necessary.
 
         Args:
+            time: Delete each row that has not been written for this long, in seconds or as a
+                timedelta. That is an ordinary deletion, and reads return the row until it happens.
+                With None, rows never expire.
             max_compaction_lag: Start a compaction at the latest this long after a row was changed,
                 in seconds or as a timedelta. With None, it waits until the table's records have
                 doubled in size.
             timeout: The timeout in seconds.
 
         Raises:
-            UsageError: The lag is invalid, the archive is off, or a stream has the table's name.
+            UsageError: A duration is invalid, the archive is off, or a stream has the table's name.
         """
         deadline = self._log.deadline(timeout)
         policy = checked_policy(
-            None, None, None, forever=False, compact=True, max_compaction_lag=max_compaction_lag
+            time, None, None, forever=False, compact=True, max_compaction_lag=max_compaction_lag
         )
         await self._open_current(deadline)
-        await self._log.backend.set_policy(self._name, policy, deadline)
+        await self._log.backend.set_policy(self._name, policy.for_table(), deadline)
 
     def watch(
         self, prefix: bytes | str = b"", *, idle_timeout: float | None = None

@@ -96,6 +96,7 @@ def operations(seed, count):
         "drop_group": (1, lambda: (rng.choice((*GROUPS, *PROJECTIONS, "q.queue")),)),
         "drop_queue": (1, lambda: (rng.choice(QUEUES),)),
         "drop_table": (1, lambda: (table(),)),
+        "expire": (0.3, lambda: (table(), key(), next(values))),
         "retain": (1, lambda: (stream(), rng.choice(POLICIES))),
         "trim_stream": (1, lambda: (stream(), mark())),
         "trim_log": (1, lambda: (mark(),)),
@@ -307,6 +308,15 @@ class Session:
 
     async def drop_table(self, log, seen, name):
         await log.table(name).drop()
+
+    async def expire(self, log, seen, name, key, value):
+        """Let all rows but one expire. A cluster may notice their age 25 s late."""
+        await asyncio.sleep(40)
+        await self.put(log, seen, name, key, value)
+        await log.table(name).retain(time=30)
+        await asyncio.sleep(22)
+        await log.table(name).retain()
+        return await log.table(name).items()
 
     async def retain(self, log, seen, name, policy):
         await log.stream(name).retain(**policy)

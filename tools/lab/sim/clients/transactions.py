@@ -43,10 +43,12 @@ from corfu.transactional.tables import Table
 from corfu.transactional.transactions import Transaction
 
 from .cancellation import Canceller
+from .expiry import ExpiryWorkload
 
 RULES = {
     "once": "each input has exactly one output",
     "condition": "a conditional append follows the record that its writer has read last",
+    "expiry": "a row is not deleted before its table's time limit",
     "watch": "the changes that a watcher gets add up to the table's rows",
 }
 
@@ -153,6 +155,7 @@ class TransactionWorkload:
         self._clients = ClientProcesses(world, "transactor")
         self._members = ClientProcesses(world, "member")
         self._watcher = ClientProcesses(world, "watcher")
+        self._expiry = ExpiryWorkload(world)
         self._canceller = Canceller(world, "table calls")
         self._member_canceller = Canceller(world, "members")
         self._watched: dict[str, str] = {}
@@ -180,6 +183,7 @@ class TransactionWorkload:
         for _ in range(_MEMBERS):
             self._members.start(self._run_member)
         self._watcher.start(self._watch)
+        self._expiry.begin()
         self._clients.begin_faults(1.0, 0.5)
         self._watcher.begin_faults(1.5, 4 * options.table_tombstones_s)
         self._members.begin_faults(0.5, 2 * options.member_dead_s)
@@ -198,6 +202,7 @@ class TransactionWorkload:
         await self._clients.join()
         async with await connect(self._world) as log:
             await wait_for_outputs(self._world, log, INPUTS, OUTPUTS)
+        await self._expiry.end_work()
 
     async def finish(self) -> None:
         """After `end_work`, stop the members and check everything."""
