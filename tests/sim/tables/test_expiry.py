@@ -10,6 +10,7 @@ from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.mirror.state import MirrorSpec
 from corfu.transactional import expiry
 from tests.sim.archive.cluster import archive_test, read
+from tests.sim.backup import Restored, Source
 from tests.sim.embedded.logs import embedded_test
 from tests.sim.mirrors import catch_up, mirror_test, promote
 from tests.sim.parity import on_both
@@ -17,6 +18,12 @@ from tests.sim.parity import on_both
 
 async def keys_of(table):
     return [key for key, _ in await table.items()]
+
+
+async def pause(scenario, log, *, is_paused):
+    config = (await log.archive.status(scenario.deadline())).config
+    new = replace(config, revision=config.revision + 1, is_paused=is_paused)
+    await log.archive.configure(new, scenario.deadline())
 
 
 @on_both
@@ -117,20 +124,37 @@ async def test_new_table_of_a_dropped_name_has_no_limit(folder):
 async def test_rows_stay_while_deletions_are_paused(scenario):
     log = await scenario.archive_on()
     table = log.table("t")
-
-    async def pause(is_paused):
-        config = (await log.archive.status(scenario.deadline())).config
-        new = replace(config, revision=config.revision + 1, is_paused=is_paused)
-        await log.archive.configure(new, scenario.deadline())
-
     await table.retain(time=1)
-    await pause(True)
+    await pause(scenario, log, is_paused=True)
     await table.put("row", "value")
     await asyncio.sleep(40)
     assert await keys_of(table) == [b"row"]
-    await pause(False)
+    await pause(scenario, log, is_paused=False)
     await asyncio.sleep(10)
     assert await keys_of(table) == []
+
+
+@pytest.mark.more
+def test_restored_rows_stay_until_deletions_are_resumed_and_then_expire():
+    async def write(source):
+        table = (await source.archive_on()).table("t")
+        await table.retain(time=20)
+        await table.put("expired", "value")
+        await asyncio.sleep(50)
+        await table.put("row", "value")
+        await source.back_up()
+
+    async def check(restored):
+        log = await restored.log()
+        await asyncio.sleep(60)
+        assert await keys_of(log.table("t")) == [b"row"]
+        await pause(restored, log, is_paused=False)
+        await asyncio.sleep(30)
+        return await keys_of(log.table("t"))
+
+    source = Source()
+    source.play(write)
+    assert Restored(source, archivers=1).play(check) == []
 
 
 @pytest.mark.more
