@@ -79,8 +79,11 @@ class BlockingAppender:
     ) -> Position | None:
         """Append a record like `Stream.append`, or return None if that needs `LogThread.call`."""
         thread = self._thread
+        # This comes first, because no thread of a child process would release the submitter's lock.
+        if thread.is_forked or thread.closed or uses_gevent():
+            return None
         # Only the event loop can order an append after submitted records and interrupted calls.
-        if thread.closed or thread.interrupted or self._submitter.has_records() or uses_gevent():
+        if thread.interrupted or self._submitter.has_records():
             return None
         mailbox: _Mailbox = SimpleQueue()
         try:

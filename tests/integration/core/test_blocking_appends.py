@@ -298,27 +298,37 @@ def test_forked_child_is_refused_while_a_thread_of_its_parent_appends(log):
         while not is_done.is_set():
             log.append(bytes(4000))
 
-    def fork():
-        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-            child = os.fork()
-        if child == 0:
-            try:
-                log.append(b"child")
-            except UsageError:
-                os._exit(0)
-            finally:
-                os._exit(1)
-        return child
-
     with ThreadPoolExecutor(1) as pool:
         appending = pool.submit(append_until_done)
         try:
             for _ in range(40):
                 eventually(lambda: log._appender._is_given)
-                assert exit_status(fork()) == 0
+                assert exit_status(fork_and_append(log)) == 0
         finally:
             is_done.set()
         appending.result()
+
+
+def test_forked_child_is_refused_while_its_parent_submits(log):
+    lock = log._appender._submitter._lock
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(lock.acquire).result()
+        child = fork_and_append(log)
+        pool.submit(lock.release).result()
+    assert exit_status(child) == 0
+
+
+def fork_and_append(log):
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        child = os.fork()
+    if child == 0:
+        try:
+            log.append(b"child")
+        except UsageError:
+            os._exit(0)
+        finally:
+            os._exit(1)
+    return child
 
 
 def exit_status(child):
