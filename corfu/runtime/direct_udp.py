@@ -58,8 +58,8 @@ class DirectDatagrams:
         self._disk_thread: DiskThread | None = None
         self._read: Callable[[], None] = _no_op
         self._data_path: DataPath | None = None
-        self.poller: ReplyPoller | None = None
-        """Polls for the replies to a client's request. It exists after `attach_endpoint`."""
+        self.poller: ReplyPoller = native.ReplyPoller(loop.call_soon)
+        """Polls for the replies to a client's request."""
         self.on_close: Callable[[], None] = _no_op
         """Called before the socket is closed."""
 
@@ -137,7 +137,6 @@ class DirectDatagrams:
             self._socket, endpoint, self._loop.time, fallback, on_processed, failed
         )
         self._loop.add_reader(self.sock, self._read)
-        self.poller = self._native.ReplyPoller(self.sock.fileno(), self._read, self._loop.call_soon)
 
     def detach_endpoint(self) -> Endpoint:
         """Replace the endpoint of a closed socket with one that has no buffers, and return that."""
@@ -216,8 +215,6 @@ class DirectDatagrams:
         """Stop receiving and free the address. May be called twice."""
         if self.sock.fileno() >= 0:
             self.on_close()
-            if self.poller is not None:
-                self.poller.close()
             if self._data_path is not None:
                 self._data_path.close()
             self._loop.remove_reader(self.sock)

@@ -3,11 +3,11 @@
 //! On some machines, waking a CPU takes longer than handling a request. On others, or beside busy
 //! processes, polling only takes CPU time from those that are awaited. So both ways are timed.
 
-use std::num::NonZero;
 use std::os::fd::RawFd;
-use std::sync::LazyLock;
 use std::thread;
 use std::time::{Duration, Instant};
+
+use crate::scheduling::has_spare_cpu;
 
 /// A wait polls for at most this long. Beyond that, a wake-up adds little to it.
 const POLL_MAX: Duration = Duration::from_millis(1);
@@ -36,11 +36,6 @@ const ROUNDS_MAX: u32 = 256;
 
 /// Longer waits count as this long, so that a pause between two bursts decides nothing.
 const COUNTED_MAX: Duration = Duration::from_millis(4);
-
-/// False with one CPU, or under a cgroup limit of less than two, where polling takes the time that
-/// the work needs.
-static HAS_SPARE_CPU: LazyLock<bool> =
-    LazyLock::new(|| thread::available_parallelism().map_or(1, NonZero::get) > 1);
 
 /// The durations of some consecutive waits, in ascending order.
 #[derive(Clone, Debug, Default)]
@@ -139,29 +134,24 @@ impl Policy {
     }
 }
 
-/// The result of `Poller::poll`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Polled {
-    /// A descriptor is readable.
-    Readable,
-    /// The time of this call is over, but not that of the wait.
-    Pending,
-    /// The wait has ended, or must sleep from now on.
-    Over,
-}
-
 /// Times one wait after the other, and polls in those for which its `Policy` says so.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Poller {
     policy: Policy,
     began: Option<Instant>,
+    has_spare_cpu: bool,
+}
+
+impl Default for Poller {
+    fn default() -> Self {
+        Self { policy: Policy::default(), began: None, has_spare_cpu: has_spare_cpu() }
+    }
 }
 
 impl Poller {
-    /// Begins a wait, in place of one that has not ended. Returns true if it should `poll`.
-    pub fn begin(&mut self) -> bool {
+    /// Begins a wait, in place of one that has not ended.
+    pub fn begin(&mut self) {
         self.began = Some(Instant::now());
-        self.polls()
     }
 
     /// Ends the wait, if one has begun.
@@ -171,28 +161,11 @@ impl Poller {
         }
     }
 
-    /// Returns true between `begin` and `end`.
-    pub fn is_waiting(&self) -> bool {
-        self.began.is_some()
-    }
-
-    /// Polls for at most `most`.
-    pub fn poll<const N: usize>(&self, descriptors: &[RawFd; N], most: Duration) -> Polled {
-        self.poll_with(|| is_readable(descriptors, Duration::ZERO), most)
-    }
-
-    fn poll_with(&self, mut has_input: impl FnMut() -> bool, most: Duration) -> Polled {
-        let Some(began) = self.began.filter(|_| self.polls()) else { return Polled::Over };
-        let until = Instant::now() + most;
-        while !has_input() {
-            match Instant::now() {
-                now if now >= began + POLL_MAX => return Polled::Over,
-                now if now >= until => return Polled::Pending,
-                // The awaited process may need this CPU.
-                _ => thread::yield_now(),
-            }
-        }
-        Polled::Readable
+    /// Returns true while a wait should poll. Yield between two polls, because the awaited process
+    /// may need this CPU.
+    pub fn polls(&self) -> bool {
+        let is_young = |began: Instant| began.elapsed() < POLL_MAX;
+        self.has_spare_cpu && self.policy.polls() && self.began.is_some_and(is_young)
     }
 
     /// Makes a whole wait: until a descriptor is readable, a signal arrives or the timeout passes.
@@ -213,13 +186,13 @@ impl Poller {
     }
 
     fn poll_or_sleep(&self, mut has_input: impl FnMut(bool) -> bool) {
-        if self.poll_with(|| has_input(false), POLL_MAX) != Polled::Readable {
-            has_input(true);
+        while self.polls() {
+            if has_input(false) {
+                return;
+            }
+            thread::yield_now();
         }
-    }
-
-    fn polls(&self) -> bool {
-        self.policy.polls() && *HAS_SPARE_CPU
+        has_input(true);
     }
 }
 

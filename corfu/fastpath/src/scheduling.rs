@@ -1,4 +1,7 @@
-//! Makes the kernel run a server's requests before its control work, where both need the same CPU.
+//! How the kernel schedules the fast path's threads.
+
+use std::num::NonZero;
+use std::thread;
 
 /// The shortest time slice that the kernel accepts.
 const SHORT_SLICE_NS: u64 = 100_000;
@@ -18,4 +21,16 @@ pub fn run_first() {
         // SAFETY: the kernel has stored the struct's size in it.
         unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const own, 0) };
     }
+}
+
+/// Returns false with one CPU or under a cgroup's CPU limit, where polling takes the time that the
+/// work needs. Timing the waits would not show that, because a limit delays few of them, but long.
+pub fn has_spare_cpu() -> bool {
+    // SAFETY: all zeros is the empty set, which the call fills up to the size that is passed.
+    let allowed = unsafe {
+        let mut cpus: libc::cpu_set_t = std::mem::zeroed();
+        libc::sched_getaffinity(0, size_of_val(&cpus), &raw mut cpus);
+        libc::CPU_COUNT(&cpus) as usize
+    };
+    allowed > 1 && thread::available_parallelism().map_or(1, NonZero::get) >= allowed
 }
