@@ -89,8 +89,9 @@ BUGS = (
     _stream_bug(
         "collision-ends-search",
         "The search for a key's last record ends at an entry whose key only has the same hash.",
-        *(LastRecordSearch, "run", "if result is not None:"),
-        "if result is not None or planted.when(suffix.value is not None):",
+        *(LastRecordSearch, "_search", "stop, width = start, 2 * width"),
+        "is_collision = suffix.value is not None and not results; "
+        "stop, width = begin if planted.when(is_collision) else start, 2 * width",
         key_hash_bits=2,
     ),
     _row_bug(

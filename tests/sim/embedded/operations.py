@@ -208,6 +208,8 @@ class Session:
             seen.append((record.key, record.data))
 
     async def last(self, log, seen, name, key):
+        for count in (0, 3, 1000):
+            seen.append([fields(each) for each in await log.stream(name).last(count, key=key)])
         return (record := await log.stream(name).last(key=key)) and fields(record)
 
     async def read(self, log, seen, number):
