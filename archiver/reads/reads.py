@@ -157,10 +157,10 @@ async def read_page(
                 rows = (row for row in run.rows() if _concerns(view, query, row))
                 kept = (view.without_deleted(row, reducer.codec) for row in rows)
                 parts += (encoded := await reducer.encode_all(filter(None, kept), only))
-                if omits_streams:
+                if omits_streams or (only.keys and is_large):
                     counted = max(sum(map(len, encoded)), len(data) // _SCANNED_PER_BYTE_MAX)
                     size += counted - len(data)
-                is_cheap = only.choice and not view.has_deleted(contents)
+                is_cheap = (only.choice or only.keys) and not view.has_deleted(contents)
                 size += (_PARTIAL_ROW_BYTES if is_cheap else _OPENED_ROW_BYTES) * (
                     run.end - run.first
                 )

@@ -12,6 +12,7 @@ from corfu.api.backend import (
     Deletions,
     GroupCursors,
     KeyRemovals,
+    KeySuffix,
     QueueRules,
     ScanRules,
     Suffix,
@@ -427,3 +428,9 @@ class LocalBackend(Backend):
     ) -> Suffix | None:
         """See `Backend`."""
         return await self._reader.read_last(only, start, end, deadline - self._loop.time())
+
+    async def read_last_of_keys(
+        self, only: Filter, start: Offset, end: Offset, deadline: float
+    ) -> KeySuffix | None:
+        """See `Backend`."""
+        return await self._reader.read_last_of_keys(only, start, end, deadline - self._loop.time())

@@ -7,6 +7,7 @@ operation names an offset by the number of an earlier append.
 import asyncio
 import random
 import re
+from contextlib import aclosing
 from typing import NamedTuple
 
 import corfu
@@ -236,11 +237,23 @@ class Session:
             await log.table(name).put(*row)
 
     async def rows(self, log, seen, name, key):
-        return await log.table(name).get(key), await log.table(name).items()
+        table, keys = log.table(name), ["k0", key, "k1", "k2", "missing"]
+        rows = await table.get(key), await table.get_many(keys), await table.items()
+        if not rows[2]:
+            # A watch would create the table.
+            return rows
+        watched = {}
+        async with aclosing(table.watch(key, mark_loaded=True)) as changes:
+            while (change := await anext(changes)) is not None:
+                watched[change.key] = change.value
+        return *rows, await table.items(key), sorted(row for row in watched.items() if row[1])
 
     async def transact(self, log, seen, table, stream, key, value):
         async def change(tx):
-            row = await tx.get(log.table(table), key)
+            row = (
+                await tx.get(log.table(table), key),
+                await tx.get_many(log.table(table), ["k0", "k1"]),
+            )
             history = await tx.scan(stream, key=key)
             tx.put(log.table(table), key, value)
             tx.append(stream, value, key=key)

@@ -272,10 +272,10 @@ class TransactionWorkload:
         """Run overlapping reads and transactions, which share the connection's cache."""
         rng, table = self._rng, table_of(log, self._rng.choice(TABLES))
 
-        async def get(key: str) -> None:
+        async def get(keys: list[str]) -> None:
             await asyncio.sleep(rng.expovariate(1 / self._world.options.network.delay_s_max))
             with suppress(UnavailableError):
-                await recorded.get(table, key, timeout=TIMEOUT_S)
+                await recorded.get_many(table, keys, timeout=TIMEOUT_S)
                 self._world.count("row reads")
 
         async def transact(writes: bool) -> None:
@@ -283,7 +283,8 @@ class TransactionWorkload:
                 await self._transact(recorded, log, writes)
 
         keys = *_KEYS, *self._short_lived[:1], *self._deleted[-2:]
-        await asyncio.gather(*map(get, rng.choices(keys, k=3)), *map(transact, (False, True)))
+        reads = map(get, (rng.choices(keys, k=count) for count in (1, 1, len(keys))))
+        await asyncio.gather(*reads, *map(transact, (False, True)))
 
     async def _transact(self, recorded: TransactionRecorder, log: LogClient, writes: bool) -> None:
         rng, options = self._rng, self._world.options
@@ -328,14 +329,19 @@ class TransactionWorkload:
         """Read and write random rows."""
         rng = self._rng
         if log in self._row_readers and rng.random() < 0.1:
-            # After so many rows of one table, the client may scan it instead of looking rows up.
+            # After so many rows of one table, the client may scan its new records.
             keys = [*_KEYS, *_ABSENT_KEYS, *self._short_lived, *self._deleted[-2:]]
             for key in rng.sample(keys, len(keys)):
                 await tx.get(table_of(log, TABLES[0]), key)
         for _ in range(rng.choice((0, 1, 1, 2, 3))):
             table = table_of(log, rng.choice(TABLES))
             reads_all = rng.random() < 0.15 and log not in self._row_readers
-            await (tx.items(table) if reads_all else tx.get(table, rng.choice(_KEYS)))
+            if reads_all:
+                await tx.items(table)
+            elif rng.random() < 0.25:
+                await tx.get_many(table, rng.choices((*_KEYS, *self._deleted[-2:]), k=4))
+            else:
+                await tx.get(table, rng.choice(_KEYS))
             if rng.random() < 0.3:
                 await asyncio.sleep(rng.expovariate(100) + self._archive_delay_s(log))
         for _ in range(rng.choice((1, 1, 2)) if writes else 0):
@@ -384,11 +390,13 @@ class TransactionWorkload:
         log = await connect(self._world)
         table = table_of(log, TABLES[0])
         await until_available(table.create)
-        async for key, value in table.watch():
-            if value is None:
-                self._watched.pop(key.decode(), None)
+        async for change in table.watch(mark_loaded=True):
+            if change is None:
+                self._world.count("watches loaded")
+            elif change.value is None:
+                self._watched.pop(change.key.decode(), None)
             else:
-                self._watched[key.decode()] = value.decode()
+                self._watched[change.key.decode()] = change.value.decode()
 
     def _check_conditions(self, records: list[StreamRecord]) -> None:
         last: dict[bytes | None, bytes] = {}
