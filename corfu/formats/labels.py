@@ -727,12 +727,10 @@ def labels_at(summary: Summary, columns: bytes, count: int, indexes: Sequence[in
     found = _by_number(columns)
     runs = _checked_runs(summary, found, count)
     run_ends = list(accumulate([records for _, records in runs]))
-    slots = _numbers_at("H", found.get(_Column.SLOTS, bytes(2)), count, indexes)
-    if any(slot >= SLOTS for slot in slots):
+    slots = _numbers("H", found.get(_Column.SLOTS, bytes(2)), count)
+    if any(slots[index] >= SLOTS for index in indexes):
         raise WireError(f"a slot of an entry that is not below {SLOTS}")
-    times: Sequence[int | None] = [None] * len(indexes)
-    if _Column.TIMES in found:
-        times = _numbers_at("q", found[_Column.TIMES], count, indexes)
+    times = _numbers("q", found[_Column.TIMES], count) if _Column.TIMES in found else None
     nulls = _nulls(found.get(_Column.NULLS, b""), count)
     keys: Sequence[bytes | None] = [None] * len(indexes)
     headers: Sequence[Headers] = [()] * len(indexes)
@@ -741,10 +739,15 @@ def labels_at(summary: Summary, columns: bytes, count: int, indexes: Sequence[in
     if _Column.HEADERS in found:
         headers = [_headers(each) for each in _values_at(found[_Column.HEADERS], count, indexes)]
     return [
-        Label(runs[bisect_right(run_ends, index)][0], slot, key, own_headers, time, index in nulls)
-        for index, slot, key, own_headers, time in zip(
-            indexes, slots, keys, headers, times, strict=True
+        Label(
+            runs[bisect_right(run_ends, index)][0],
+            slots[index],
+            key,
+            own_headers,
+            None if times is None else times[index],
+            index in nulls,
         )
+        for index, key, own_headers in zip(indexes, keys, headers, strict=True)
     ]
 
 
@@ -829,22 +832,13 @@ def _checked_runs(
     return runs
 
 
-def _number_bytes(form: str, data: bytes, count: int) -> int:
+def _numbers(form: str, data: bytes, count: int) -> Sequence[int]:
+    """Decode one number per record. A single stored number applies to all records."""
     size = struct.calcsize(f">{form}")
     if len(data) not in (size, size * count):
         raise WireError(f"a column of {len(data)} bytes, in an entry of {count} records")
-    return size
-
-
-def _numbers(form: str, data: bytes, count: int) -> Sequence[int]:
-    """Decode one number per record. A single stored number applies to all records."""
-    numbers = struct.unpack(f">{len(data) // _number_bytes(form, data, count)}{form}", data)
+    numbers = struct.unpack(f">{len(data) // size}{form}", data)
     return numbers if len(numbers) == count else numbers * count
-
-
-def _numbers_at(form: str, data: bytes, count: int, indexes: Sequence[int]) -> list[int]:
-    size = _number_bytes(form, data, count)
-    return [struct.unpack_from(f">{form}", data, size * at % len(data))[0] for at in indexes]
 
 
 def _values(data: bytes, count: int) -> list[bytes | None]:
@@ -861,24 +855,14 @@ def _values(data: bytes, count: int) -> list[bytes | None]:
     ]
 
 
-def _total_length(lengths: bytes) -> int:
-    """Return the sum of some encoded lengths, without those of null values."""
-    low = lengths[3::4]
-    if lengths.count(0) == 3 * len(low) + low.count(0):
-        # All are below 256, as those of keys usually are.
-        return sum(low)
-    numbers = struct.unpack(f">{len(low)}I", lengths)
-    return int(sum(numbers) - _NULL * numbers.count(_NULL))
-
-
 def _values_at(data: bytes, count: int, indexes: Sequence[int]) -> list[bytes | None]:
     if len(data) < 4 * count:
         raise WireError(f"values of {len(data)} bytes, in an entry of {count} records")
     values: list[bytes | None] = []
     start, passed = 4 * count, 0
     for index in indexes:
-        start, passed = start + _total_length(data[4 * passed : 4 * index]), index
-        length = int.from_bytes(data[4 * index : 4 * index + 4])
+        *before, length = struct.unpack_from(f">{index + 1 - passed}I", data, 4 * passed)
+        start, passed = start + sum(before) - _NULL * before.count(_NULL), index
         if length != _NULL and start + length > len(data):
             raise WireError("values of an entry that do not add up")
         values.append(None if length == _NULL else data[start : start + length])

@@ -27,13 +27,14 @@ class ReadLastOfKeys(UnitMessage, frozen=True):
 class LastOfKeysAre(UnitMessage, frozen=True):
     """Reply to `ReadLastOfKeys`, for the chain's offsets in `[start, end)`, which may be none.
 
-    The request's offsets from `end` on begin with an undecided one. `lasts` has pairs of a key and
-    the last offset that may have it; the other keys have no record in the range. `rows` has the
+    The request's offsets from `end` on begin with an undecided one. `lasts` has the last offset
+    that may have each of `keys`; the other keys have no record in the range. `rows` has the
     intact entries at those offsets in ascending order, as for `READ_SPARSE`.
     """
 
     start: Offset
     end: Offset
-    lasts: tuple[tuple[int, Offset], ...]
+    keys: tuple[int, ...]
+    lasts: tuple[Offset, ...]
     digest: Digest
     rows: bytes

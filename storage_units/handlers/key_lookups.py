@@ -76,31 +76,35 @@ class _KeyLookup:
         for key, offset in found.lasts.items():
             keys_at.setdefault(offset, []).append(key)
         rows: dict[Offset, bytes] = {}
-        uncached, room = {}, _ENTRY_BYTES_MAX
+        entry: bytes | None
+        uncached, room = list[Offset](), _ENTRY_BYTES_MAX
         for number, offset in enumerate(offsets):
             if number == count or room <= 0:
                 found = found.above(offset)
                 break
             if store.state(offset) is not State.DATA:
                 continue
-            room -= store.length_bound(offset)
-            if (stored := store.memory.entry(offset)) is None:
-                uncached[offset] = keys_at[offset]
-            elif xxh3_64_intdigest(stored.entry) == stored.name.digest:
+            if (stored := store.memory.entry(offset)) is not None:
                 # Rule `verify-before-reducing`.
-                rows[offset] = self._reduce(offset, stored, keys_at[offset])
+                if xxh3_64_intdigest(entry := stored.entry) != stored.name.digest:
+                    continue
+            elif (entry := context.loads.entry_at_once(offset)) is None:
+                uncached.append(offset)
+                room -= store.length_bound(offset)
+                continue
+            rows[offset], room = self._reduce(offset, entry, keys_at[offset]), room - len(entry)
 
         def on_loaded(loaded: Mapping[Offset, StoredEntry], _now: float) -> list[Effect]:
-            more = {at: self._reduce(at, stored, uncached[at]) for at, stored in loaded.items()}
+            more = {at: self._reduce(at, each.entry, keys_at[at]) for at, each in loaded.items()}
             return self._reply(found, rows | more)
 
         if uncached:
             return context.loads.start(sorted(uncached), on_loaded, keep_names=False)
         return on_loaded({}, now)
 
-    def _reduce(self, offset: Offset, stored: StoredEntry, keys: list[int]) -> bytes:
-        self._context.scheduler.charge(_ENTRY_US + len(stored.entry) / _BYTES_PER_US)
-        whole = Row(offset, NO_DETAILS, stored.entry)
+    def _reduce(self, offset: Offset, entry: bytes, keys: list[int]) -> bytes:
+        self._context.scheduler.charge(_ENTRY_US + len(entry) / _BYTES_PER_US)
+        whole = Row(offset, NO_DETAILS, entry)
         return with_only_keys(whole, keys, self._context.stream_index.codec).encode()
 
     def _reply(self, found: KeyCandidates, by_offset: Mapping[Offset, bytes]) -> list[Effect]:
@@ -110,9 +114,9 @@ class _KeyLookup:
                 found = found.above(offset)
                 break
             rows.append(row)
-        data, lasts = b"".join(reversed(rows)), tuple(found.lasts.items())
+        data, lasts = b"".join(reversed(rows)), (tuple(found.lasts), tuple(found.lasts.values()))
         digest = Digest(xxh3_64_intdigest(data))
-        reply = LastOfKeysAre(self._message.request, found.start, found.end, lasts, digest, data)
+        reply = LastOfKeysAre(self._message.request, found.start, found.end, *lasts, digest, data)
         # An omitted entry need not be synced yet: a crash can only turn it into junk.
         is_durable = context.store.others_durable and all(map(context.store.durable, by_offset))
         return [Send(self._sender, reply, ordered=not is_durable)]

@@ -5,7 +5,7 @@ use std::ops::Range;
 use crate::batches::{ExpandedBatch, Record, decode_records, expand_batch};
 use crate::compression::{BATCH_GZIP, CODEC_NONE, Dictionary, decompress, dictionary_id};
 use crate::entry::{self, HEAD_BYTES};
-use crate::labels::{self, Label, Labels, SLOTS, slot_of};
+use crate::labels::{self, Label, SLOTS, slot_of};
 use crate::link::frame::Fields;
 
 /// An entry is sent whole if its wanted Kafka batches expand to more bytes or records than this.
@@ -234,8 +234,7 @@ impl Expanded {
 
     /// Returns the uncompressed partial entry with some of the rows.
     pub fn encode(&self, rows: &[&Row], entry: &[u8], by_key: bool) -> Vec<u8> {
-        let (mut labels, mut columns, mut headers) = (Labels::default(), 0, Vec::new());
-        for row in rows {
+        let labels = rows.iter().map(|row| {
             let label = Label {
                 stream: row.stream,
                 key: row.key.as_ref().map(|key| slice(&self.labels, key)),
@@ -243,14 +242,11 @@ impl Expanded {
                 time_us: row.time_us,
                 is_null: row.is_null,
             };
-            columns |= label.columns();
-            labels.push(&label);
-        }
-        let runs = rows.chunk_by(|one, next| one.stream == next.stream);
-        let runs: Vec<_> = runs.map(|run| [run[0].stream, run.len() as u32]).collect();
-        // The reader gets no batch label, from which it would compute the slot of a keyless record.
-        let slots: Vec<_> = rows.iter().map(|row| row.slot(by_key && self.has_batches)).collect();
-        labels.encode_with_slots(columns, &runs, &slots, 0, &mut headers);
+            // The reader gets no batch label, from which it would compute a keyless record's slot.
+            (row.slot(by_key && self.has_batches), label)
+        });
+        let mut headers = Vec::new();
+        labels::encode_decoded(labels, &mut headers);
         let data = self.data.as_deref().unwrap_or(entry);
         let records: Vec<_> = rows.iter().map(|row| (row.index, slice(data, &row.data))).collect();
         super::encode(self.timestamp_us, &headers, &records)
