@@ -253,7 +253,9 @@ class Processor:
         try:
             processed = await self._caller.in_loop(self._read_done(tx, records))
             # Handlers usually keep their state under the keys of the records.
-            tx._expect_keys(list({each.key: None for each in records if each.key is not None}))
+            keys = {each.key: None for each in records if each.key is not None}
+            slots = [each.slot for each in records]
+            tx._expect_keys(keys, is_main_writer=max(slots) - min(slots) >= GROUP_SLOTS // 2)
             with tx._running():
                 progress = await self._handle(tx, records, processed)
             await self._caller.in_loop(self._check_outputs(tx))

@@ -78,6 +78,10 @@ class RowVersions:
             if (row := self.get(key)) is not None and row.since <= snapshot <= row.until
         }
 
+    def outdated(self, keys: Iterable[bytes], snapshot: int) -> int:
+        """Return the number of these keys that have only a version from before a snapshot."""
+        return sum([row.until < snapshot for row in map(self.get, keys) if row is not None])
+
     def newest_snapshot(self, keys: Iterable[bytes], snapshot: Offset) -> Offset:
         """Return `snapshot`, or the first one that has the rows' cached versions if it is later."""
         rows = self._rows

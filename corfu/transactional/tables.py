@@ -415,6 +415,8 @@ def checked_value(value: bytes | str) -> bytes:
 
 
 def _row_bytes(given: bytes | str | None, what: str, advice_for_none: str = "") -> bytes:
+    if type(given) is bytes:
+        return given
     if given is None:
         raise UsageError(f"{what} must be bytes or str, not None{advice_for_none}")
     if not isinstance(given, bytes | str | bytearray | memoryview):

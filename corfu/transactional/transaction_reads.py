@@ -8,9 +8,10 @@ no earlier read has changed (rule `one-snapshot`).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import filterfalse, islice
 
 from corfu.api.backend import RowMarks
 from corfu.api.internals import LogInternals
@@ -57,22 +58,24 @@ class _SingleRows:
     Attributes:
         waits: The number of reads of one row that needed a request.
         bulk_rows: The number of rows that were read together with others.
-        prefetched: The number of leading `likely_keys` that were prefetched or passed.
+        prefetched: The `likely_keys` that were prefetched.
     """
 
     table: CachedTable
     values: Values = field(default_factory=dict)
     waits: int = 0
     bulk_rows: int = 0
-    prefetched: int = 0
+    prefetched: set[bytes] = field(default_factory=set)
 
 
 class TransactionReads:
     """What an attempt has read, and the snapshot in which all of that is valid."""
 
     def __init__(self, log: LogInternals) -> None:
-        self.likely_keys: Sequence[bytes] = ()
-        """Distinct keys in the order of their likely reads. A read of one prefetches the next."""
+        self.likely_keys: Collection[bytes] = ()
+        """Distinct keys in the order of their likely reads. A read of one prefetches others."""
+        self.is_main_writer = False
+        """Whether other clients are likely to write less to the tables than this one."""
         self.is_optimistic = False
         """Whether the caller ends the attempt with a commit of writes, or else with `confirm`."""
         self.is_unconfirmed = False
@@ -210,11 +213,15 @@ class TransactionReads:
     async def _read_by_key(self, table: Table, keys: Sequence[bytes], deadline: float) -> Values:
         cache, marks = self._log.row_cache, None
         single = self._single.get((table._name, table._on_lost))
-        likely, prefetched = self._likely_rows(table, keys, single.prefetched if single else 0)
+        likely = self._likely_rows(table, keys, single)
+        known = cache.cached(table._name, table._on_lost)
+        # A short scan of the new records costs less than the write marks of all rows.
+        is_scanned = self.is_main_writer and known is not None and known.rows.is_complete
         if single is None:
-            marks = await self._add_table(table, likely or self._expected(table, keys), deadline)
+            marked = likely if likely and not is_scanned else self._expected(table, keys)
+            marks = await self._add_table(table, marked, deadline)
             single = self._single[table._name, table._on_lost]
-        cached, single.prefetched = single.table, prefetched
+        cached = single.table
         assert self._snapshot is not None
         if not (single.values or self._followed or self.streams) and len(self._single) == 1:
             # Another task may have committed a row meanwhile.
@@ -223,46 +230,51 @@ class TransactionReads:
                 self._uncontended = cached
             else:
                 cached.uncontended_commits = 0
-        scan_records = 0
         if likely:
-            await self._prefetch(cached, likely, self._snapshot, marks, deadline)
+            single.prefetched.update(likely)
+            own_marks = None if is_scanned else marks
+            await self._prefetch(cached, likely, self._snapshot, own_marks, deadline)
         elif len(keys) > 1:
             single.bulk_rows += len(keys)
-            scan_records = 0 if self._log.backend.has_write_marks else _RECORDS_PER_BULK_ROW
-        else:
-            scan_records = _count_wait(single)
-        values, snapshot = await cache.read(
-            cached, keys, self._snapshot, deadline, marks, scan_records
-        )
+            if not self._log.backend.has_write_marks:
+                await cache.scan_for(cached, keys, self._snapshot, _RECORDS_PER_BULK_ROW, deadline)
+        elif records := _count_wait(single):
+            await cache.scan_for(cached, keys, self._snapshot, records, deadline)
+        values, snapshot = await cache.read(cached, keys, self._snapshot, deadline, marks)
         await self._advance(snapshot, deadline)
         single.values.update(values)
         return values
 
     def _likely_rows(
-        self, table: Table, keys: Sequence[bytes], prefetched: int
-    ) -> tuple[Sequence[bytes], int]:
-        """Return the keys to prefetch, which begin with a single one, and the new `prefetched`."""
-        if len(keys) > 1 or keys[0] not in self.likely_keys[prefetched:]:
-            return (), prefetched
-        cache, first = self._log.row_cache, self.likely_keys.index(keys[0])
-        end = first + cache.prefetch_rows_max(cache.cached(table._name, table._on_lost))
-        return self.likely_keys[first:end], end
+        self, table: Table, keys: Sequence[bytes], single: _SingleRows | None
+    ) -> Collection[bytes]:
+        """Return the keys to prefetch, if any. They begin with the only one of `keys`."""
+        cache, key = self._log.row_cache, keys[0]
+        if len(keys) > 1 or key not in self.likely_keys or (single and key in single.prefetched):
+            return ()
+        others: Iterable[bytes] = self.likely_keys
+        if single is not None:
+            others = filterfalse(single.prefetched.union(single.values).__contains__, others)
+        count = cache.prefetch_rows_max(cache.cached(table._name, table._on_lost))
+        return dict.fromkeys((key, *islice(others, count)))
 
     async def _prefetch(
         self,
         table: CachedTable,
-        keys: Sequence[bytes],
+        keys: Collection[bytes],
         snapshot: Offset,
         marks: RowMarks | None,
         deadline: float,
     ) -> None:
         """Cache some rows. They do not count as read."""
+        cache, rows = self._log.row_cache, table.rows
         # Otherwise the write marks validate the same rows as a scan would.
-        scans = table.rows.is_complete or not self._log.backend.has_write_marks
-        # The read of a row raises the error that affects it.
-        with suppress(TrimmedError, LostError, ConflictError, MissingCodecError):
-            scan_records = _RECORDS_PER_BULK_ROW if scans else 0
-            await self._log.row_cache.read(table, keys, snapshot, deadline, marks, scan_records)
+        if rows.is_complete or not self._log.backend.has_write_marks:
+            await cache.scan_for(table, keys, snapshot, _RECORDS_PER_BULK_ROW, deadline)
+        if not rows.is_complete or rows.scanned_until < snapshot:
+            # The read of a row raises the error that affects it.
+            with suppress(TrimmedError, LostError, ConflictError, MissingCodecError):
+                await cache.read(table, keys, snapshot, deadline, marks)
 
     async def read_prefix(self, table: Table, prefix: bytes, deadline: float) -> Rows:
         """Return the rows with a prefix, and count the whole table as read. Raises ChangedError."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from typing import Any, TypeVar, overload
@@ -297,9 +297,9 @@ class Transaction:
 
     # Internal methods, for the loops that run transactions.
 
-    def _expect_keys(self, keys: Sequence[bytes]) -> None:
+    def _expect_keys(self, keys: Collection[bytes], *, is_main_writer: bool) -> None:
         """See `TransactionReads.likely_keys`."""
-        self._reads.likely_keys = keys
+        self._reads.likely_keys, self._reads.is_main_writer = keys, is_main_writer
 
     async def _confirm(self) -> None:
         """See `TransactionReads.confirm`."""

@@ -280,8 +280,8 @@ class Session:
             tx.put(totals, "k0", await tx.get(totals, "k0", b"") + record.data)
 
         async def add_all(tx, records):
-            for record in records:
-                await add(tx, record)
+            old, _ = await tx.get_many(totals, ["k0", "missing"], b"")
+            tx.put(totals, "k0", old + b"".join([each.data for each in records]))
 
         options = {"start": self._offset(start), "idle_timeout": IDLE_S}
         async with log.group(name, streams=streams, **options) as member:

@@ -14,6 +14,7 @@ from corfu.places import LATEST
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.handlers import key_lookups
 from corfu.storage_units.settings import UnitSettings
+from corfu.types import OFFSET_MAX
 from tests.sim.archive.cluster import archive_test
 from tests.sim.embedded.logs import Folder
 from tests.sim.harness import before_next_call, calls_of
@@ -157,6 +158,18 @@ async def test_unit_refuses_a_wrong_number_of_keys(scenario, count):
     unit = layout.unit(layout.open_segment.chains[0][-1])
     request = ReadLastOfKeys(log.endpoint.new_request(), layout.epoch, 0, 1, 1, (7,) * count)
     assert (await log.endpoint.ask(unit.address, request, 1)).reason is Reason.MALFORMED
+
+
+@archive_test(archivers=0)
+async def test_unit_answers_the_widest_range_and_the_highest_numbers(scenario):
+    log = await scenario.log()
+    await fill(log)
+    layout = log.internals.backend.cluster.layout
+    unit = layout.unit(layout.open_segment.chains[0][-1])
+    for stream in (0, 2**64 - 1):
+        id_, keys = log.endpoint.new_request(), (0, 0, 2**64 - 1)
+        request = ReadLastOfKeys(id_, layout.epoch, 0, OFFSET_MAX, stream, keys)
+        assert (await log.endpoint.ask(unit.address, request, 1)).lasts == ()
 
 
 def test_embedded_log_finds_the_last_rows_after_reopening_and_a_purge():

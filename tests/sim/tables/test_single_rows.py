@@ -262,9 +262,10 @@ async def test_slow_writer_delays_neither_other_tables_nor_other_cached_rows(sce
         assert [await log.table(name).get("k") for name in "tu"] == [b"0", b"1"]
 
 
+@pytest.mark.parametrize("has_batches", [False, True])
 @pytest.mark.parametrize("rows", [0, 5000])
 @archive_test(archivers=0, client=SMALL_CACHE)
-async def test_process_looks_the_keys_of_a_batch_up_together(scenario, rows):
+async def test_process_looks_the_keys_of_a_batch_up_together(scenario, rows, has_batches):
     log, other = await scenario.log(), await scenario.log()
     inputs, table = log.stream("inputs"), log.table("t")
     for first in range(0, rows, 1000):
@@ -272,8 +273,16 @@ async def test_process_looks_the_keys_of_a_batch_up_together(scenario, rows):
     numbers = [*range(4000, 7000), *range(4000, 4010)]
     await inputs.append_many([inputs.record(b"", key=str(n)) for n in numbers])
     lookups = calls_of(log.internals.row_cache, "_look_up")
+
+    async def handle_backwards(tx, records):
+        for record in reversed(records):
+            await increment(tx, table, record.key)
+
     async with log.group("g", streams=["inputs"], idle_timeout=2) as member:
-        await member.process(lambda tx, record: increment(tx, table, record.key))
+        if has_batches:
+            await member.process_batches(handle_backwards)
+        else:
+            await member.process(lambda tx, record: increment(tx, table, record.key))
     assert len(lookups) < 40
     cached = log.internals.row_cache.cached("t", "raise").rows
     assert cached.size_bytes <= 600_000
