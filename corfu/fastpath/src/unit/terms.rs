@@ -22,6 +22,10 @@ const KEY_TERMS_MAX: usize = 256;
 const EXPANDED_BYTES_MAX: usize = 16 << 20;
 const EXPANDED_RECORDS_MAX: usize = 1 << 18;
 
+/// They are also unknown if the batches have this many times the entry's size. A unit limits the
+/// bytes that it handles in one step, and this lets that limit the time too.
+const EXPANSION_MAX: usize = 64;
+
 const COLUMN_RUNS: u8 = 1;
 const COLUMN_KEYS: u8 = 3;
 const COLUMN_BATCHES: u8 = 7;
@@ -145,8 +149,8 @@ fn add_decoded(entry: &[u8], add: &mut impl FnMut(u64)) -> Option<()> {
 /// Returns None if the batches are malformed or too large.
 fn batch_terms(entry: &[u8], count: usize, streams: impl Iterator<Item = u32>) -> Option<Vec<u64>> {
     let (_, places) = entry::records(entry).filter(|(_, places)| places.len() == count + 1)?;
-    let (mut terms, mut bytes_left, mut records_left) =
-        (Vec::new(), EXPANDED_BYTES_MAX, EXPANDED_RECORDS_MAX);
+    let mut bytes_left = EXPANDED_BYTES_MAX.min(EXPANSION_MAX * entry.len());
+    let (mut terms, mut records_left) = (Vec::new(), EXPANDED_RECORDS_MAX);
     for (stream, at) in streams.zip(places.windows(2)) {
         let batch = expand_batch(&entry[at[0] as usize..at[1] as usize], bytes_left)?;
         bytes_left -= batch.data.len();

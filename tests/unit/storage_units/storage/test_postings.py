@@ -83,6 +83,12 @@ def test_kafka_batches_that_expand_too_far_match_every_key(implementation):
 
 
 @needs_native
+def test_fast_path_does_not_expand_a_small_entry_to_a_megabyte():
+    entry = entry_of((1, 0, [(b"a", bytes(1 << 20), (), 0)]), codec=Codec.ZSTD)
+    assert native().has_term(entry, terms_of(1, b"other"))
+
+
+@needs_native
 def test_kafka_batches_of_too_many_records_match_every_key(implementation):
     entry = entry_of(*[(1, 0, [(b"a", None, (), 0)] * 1000)] * 263, codec=Codec.ZSTD)
     assert implementation.has_term(entry, terms_of(1, b"other"))
