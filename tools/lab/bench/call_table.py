@@ -189,11 +189,17 @@ _OTHERS = (
     # Tables.
     W("Table.get", lambda s: s.users.get(s.row), 1, uses=("Log.table",)),
     W("Table.get", "table get users {s.row}", 1),
+    W("Table.get_many", lambda s: s.users.get_many(s.rows), COUNT),
     W("Table.items", lambda s: s.users.items(s.prefix), COUNT),
     W("Table.items", "table get users --prefix {s.prefix}", COUNT),
     W("Table.watch", lambda s: s.take(s.users.watch(s.prefix), COUNT), COUNT),
     W("Table.watch", "table watch users --prefix {s.prefix}", COUNT, is_endless=True),
     W("Transaction.get", lambda s: s.log.transact(lambda tx: tx.get(s.users, s.row)), 1),
+    W(
+        "Transaction.get_many",
+        lambda s: s.log.transact(lambda tx: tx.get_many(s.users, s.rows)),
+        COUNT,
+    ),
     W("Transaction.items", lambda s: s.log.transact(lambda tx: tx.items(s.users, s.prefix)), COUNT),
     W("table ls", "table ls"),
     # Writes.
