@@ -34,7 +34,7 @@ from .call_table import OPEN, WORKLOADS, Step, Workload
 from .cliffs import Cost, Interface, Variant
 
 SAMPLING_S_MAX = 1.0
-"""Time after which no further sample of a workload begins."""
+"""Time after which a workload that has two samples gets no further one."""
 
 
 class Assignment(Struct, frozen=True):
@@ -65,9 +65,8 @@ def measure(workload: Workload, assignment: Assignment) -> Cost:
     try:
         for number in range(first, first + assignment.samples):
             times.append(_take_sample(workload, assignment, Sample(assignment.data, number)))
-            # The first sample imports modules, so it is enough only if it is much slower than that.
-            is_enough = number > first or times[0][0] > 1000 * SAMPLING_S_MAX
-            if is_enough and time.monotonic() - began > SAMPLING_S_MAX:
+            # The first sample may import modules, or wait for an archiver that has just evicted.
+            if number > first and time.monotonic() - began > SAMPLING_S_MAX:
                 break
     except (corfu.CorfuError, CommandError, click.ClickException) as error:
         return Cost(workload.name, variant, error=f"{type(error).__name__}: {error}")

@@ -49,7 +49,7 @@ cliff. Requires `pip install 'corfu-log[arrow,bench,kafka]'`.
 )
 @names_option("--age", get_args(Age), "Measure records of these ages.")
 @names_option("--writer", get_args(Writer), "Write the streams with these clients.")
-@option("--samples", default=5, help="Make each call N times, or for one second.")
+@option("--samples", default=5, help="Make each call N times. Slow ones stop after two.")
 @option("--timeout", type=POSITIVE, default=120.0, help="Fail a workload after N seconds.")
 @output_option
 @temporary_cluster_options
