@@ -37,6 +37,9 @@ from corfu.types import Offset, StreamId
 _SEARCHES_MAX = 16
 """The most concurrent searches of one call, each for up to `FILTER_KEYS_MAX` keys."""
 
+_FEW_KEYS = 4
+"""If the units cannot look keys up together, this many lookups cost less than a scan by key."""
+
 _RECORDS_PER_KEY_MAX = 4
 """A scan that meets more records than this skips to the end of its range."""
 
@@ -152,6 +155,10 @@ class _Search:
                 await self._scan(suffix.unread_from, stop, math.inf)
                 self._take(suffix)
                 return suffix.start
+            if len(self._keys) <= _FEW_KEYS:
+                self._unusual |= dict.fromkeys(self._keys, stop)
+                self._keys.clear()
+                return stop
         start = Offset(int(max(begin, stop - self._width)))
         reached = await self._scan(start, stop, _RECORDS_PER_KEY_MAX * len(self._keys))
         if reached < stop:
