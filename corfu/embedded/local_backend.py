@@ -12,6 +12,7 @@ from corfu.api.backend import (
     Deletions,
     GroupCursors,
     KeyRemovals,
+    KeySuffix,
     QueueRules,
     ScanRules,
     Suffix,
@@ -75,6 +76,8 @@ class LocalBackend(Backend):
         self.known_ids = self._names.known
         self.guarded = self._names.guarded
         self.on_removed = []
+        self.start_expiry: Callable[[], object] = lambda: None
+        """Called before a table gets a time limit."""
         self.on_dropped = self._names.on_dropped
 
     @property
@@ -263,6 +266,8 @@ class LocalBackend(Backend):
     async def set_policy(self, stream: str, policy: StreamPolicy, deadline: float) -> None:
         """See `Backend`."""
         (id_,) = await self.stream_ids((stream,), deadline, create=False)
+        if policy.expiry_s:
+            self.start_expiry()
         await self._change("change a stream", self._changes.set_policy(id_, policy), deadline)
 
     async def delete_below(
@@ -423,3 +428,9 @@ class LocalBackend(Backend):
     ) -> Suffix | None:
         """See `Backend`."""
         return await self._reader.read_last(only, start, end, deadline - self._loop.time())
+
+    async def read_last_of_keys(
+        self, only: Filter, start: Offset, end: Offset, deadline: float
+    ) -> KeySuffix | None:
+        """See `Backend`."""
+        return await self._reader.read_last_of_keys(only, start, end, deadline - self._loop.time())

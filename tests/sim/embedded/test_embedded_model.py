@@ -87,3 +87,17 @@ def test_erased_job_holds_back_a_trim_in_both_logs(failure):
         Operation("replay", 1, ("q",)),
     ]
     assert first_difference(steps, 1) is None
+
+
+@pytest.mark.more
+def test_rows_of_batches_and_concurrent_puts_expire_in_both_logs():
+    steps = [
+        Operation("append", 0, ([("a", f"v{number}", "k0") for number in range(5)],)),
+        Operation("put_all", 0, ("t", {"k1": "v5", "k2": "v6"})),
+        Operation("project", 1, ("p", ("a",), None, "t", 3)),
+        Operation("expire", 0, ("t", "k1", "v7")),
+        Operation("scan", 1, ("t", None, None)),
+    ]
+    outcomes = on_embedded_log(steps, 1)
+    assert outcomes[3][1] == [(b"k1", b"v7")]
+    assert on_cluster(steps, 1) == outcomes
