@@ -130,6 +130,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.Write: "appending",
     messages.Fill: "filling",
     messages.FindStreams: "creating a stream",
+    messages.CreateWithNativeHash: "creating a stream",
     messages.ShapeStreams: "running a gateway",
     overloads.EnableGateways: "running a gateway",
     messages.RemoveStreams: "removing the streams of deleted topics",
