@@ -40,7 +40,6 @@ from corfu.messages import (
     NamedStream,
     RaiseCell,
     Rejected,
-    Rejection,
     RemoveStreams,
     Retention,
     RetentionIs,
@@ -335,18 +334,10 @@ class DirectoryClient:
             UnavailableError: No reply arrived in time. The request may have been executed.
             UsageError: The leader rejected the request.
         """
-        cluster = self._cluster
-        backoff = cluster.backoff()
-        while True:
-            reply = await cluster.ask_leader(message, deadline, doing, budget_s)
-            if not isinstance(reply, Rejected):
-                return reply
-            if reply.reason is not Rejection.BUSY:
-                raise error_of(reply)
-            left_s = max(0.0, deadline - cluster.endpoint.now())
-            await cluster.endpoint.sleep(min(backoff.next_s(), left_s))
-            if cluster.endpoint.now() >= deadline:
-                raise UnavailableError(f"{doing}: the leader is not ready: {reply.detail}")
+        reply = await self._cluster.ask_until_ready(message, deadline, doing, budget_s)
+        if isinstance(reply, Rejected):
+            raise error_of(reply)
+        return reply
 
     def _unknown_names(self, names: Sequence[str], *, create: bool) -> list[str]:
         cached = self.permanent if create else self.known
