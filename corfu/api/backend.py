@@ -420,6 +420,9 @@ class Backend(abc.ABC):
     async def key_removals(self, stream: StreamId, deadline: float) -> KeyRemovals:
         """Return the present state of a stream for which a scan has called `on_replaced`."""
 
+    async def check_policy(self, policy: StreamPolicy, deadline: float) -> None:  # noqa: B027
+        """Raise the refusals of `set_policy` that do not depend on the stream."""
+
     @abc.abstractmethod
     async def set_policy(self, stream: str, policy: StreamPolicy, deadline: float) -> None:
         """Give an existing stream its own policy. See `Stream.retain`."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from corfu.api.internals import LogInternals
 from corfu.embedded.context import LocalContext
 from corfu.messages import GuardedInfo
@@ -22,6 +24,7 @@ class LocalExpirer(RowExpirer):
         super().__init__(log)
         self._context = context
         self._warned = ""
+        self._lock = asyncio.Lock()
         context.loop.call_later(_POLL_S, self._poll)
 
     @property
@@ -33,10 +36,16 @@ class LocalExpirer(RowExpirer):
 
     def _poll(self) -> None:
         if self._is_open:
-            context = self._context
-            limits = {each: s for each in context.names.tables if (s := self._time_s(each))}
-            passes = context.spawn(self.run_due(limits))
-            passes.add_done_callback(lambda _: context.loop.call_later(_POLL_S, self._poll))
+            passes = self._context.spawn(self.run(is_forced=False))
+            passes.add_done_callback(lambda _: self._context.loop.call_later(_POLL_S, self._poll))
+
+    async def run(self, *, is_forced: bool) -> None:
+        """Run the passes that are due, or with `is_forced`, a new one over each table."""
+        async with self._lock:
+            if is_forced:
+                self._due_at.clear()
+            tables = self._context.names.tables
+            await self.run_due({each: s for each in tables if (s := self._time_s(each))})
 
     async def _older_than(self, table: GuardedInfo, time_s: int) -> Offset:
         log = self._log

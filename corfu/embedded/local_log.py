@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache, partial
+from typing import TYPE_CHECKING
 
 from corfu.api.internals import LogInternals
 from corfu.embedded.context import LocalContext
@@ -20,8 +21,11 @@ from corfu.messages import MemberId
 from corfu.ports import DiskWorker
 from corfu.types import Position
 
+if TYPE_CHECKING:
+    from corfu.embedded.expiry import LocalExpirer
 
-def _start_expiry(log: LogInternals, context: LocalContext) -> object:
+
+def _start_expiry(log: LogInternals, context: LocalContext) -> LocalExpirer:
     # Imported late, because a program without tables must not load their code.
     from corfu.embedded.expiry import LocalExpirer
 
@@ -82,7 +86,7 @@ class LocalLog(Log):
         self.lifetime: AsyncGenerator[None, None] | None = None
         """Keeps alive the generator that calls `close_with_loop` when the loop ends."""
         self._backend.start_expiry = cache(partial(_start_expiry, internals, context))
-        if any(each.policy.expiry_s for each in context.catalog.manifest.streams.values()):
+        if self._backend.has_expiring_rows:
             self._backend.start_expiry()
 
     @property

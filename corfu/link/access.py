@@ -144,7 +144,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.SetArchive: "configuring the archive",
     overloads.SetIdleArchive: "configuring the archive",
     overloads.SetArchivePlacement: "configuring the archive",
-    messages.SetStreamPolicy: "changing what a stream keeps",
+    messages.SetStreamPolicy: "changing what a stream or table keeps",
     messages.DeleteStream: "deleting records",
     messages.AwaitDeletion: "deleting records",
     messages.DeleteGatewayStream: "deleting a Kinesis stream or Pulsar topic",

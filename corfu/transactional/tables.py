@@ -215,7 +215,7 @@ class Table:
         """Replace how long the table keeps its rows, and their replaced and deleted values.
 
         In a cluster, this needs an admin key and an archiver. It creates the table if
-        necessary.
+        necessary, unless the call is refused.
 
         Args:
             time: Delete each row that has not been written for this long, in seconds or as a
@@ -232,9 +232,10 @@ class Table:
         deadline = self._log.deadline(timeout)
         policy = checked_policy(
             time, None, None, forever=False, compact=True, max_compaction_lag=max_compaction_lag
-        )
+        ).for_table()
+        await self._log.backend.check_policy(policy, deadline)
         await self._open_current(deadline)
-        await self._log.backend.set_policy(self._name, policy.for_table(), deadline)
+        await self._log.backend.set_policy(self._name, policy, deadline)
 
     @overload
     def watch(

@@ -1,17 +1,20 @@
 """The expiry of a table's rows, in a cluster and in an embedded log."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 from msgspec.structs import replace
 
 import corfu
+from corfu.keys import Role
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.mirror.state import MirrorSpec
 from corfu.transactional import expiry
 from tests.sim.archive.cluster import archive_test, read
 from tests.sim.backup import Restored, Source
-from tests.sim.embedded.logs import embedded_test
+from tests.sim.cluster import keyed_test
+from tests.sim.embedded.logs import FILE_BYTES, all_bytes, embedded_test
 from tests.sim.mirrors import catch_up, mirror_test, promote
 from tests.sim.parity import on_both
 
@@ -180,9 +183,65 @@ async def test_limit_is_refused_until_the_cluster_is_upgraded(scenario, monkeypa
     log = await scenario.archive_on()
     with pytest.raises(corfu.UsageError, match="first run corfu sequencer upgrade"):
         await log.table("t").retain(time=10)
+    assert await log.streams() == []
     monkeypatch.setattr(log.directory, "is_upgraded", lambda _: asyncio.sleep(0, True))
     with pytest.raises(corfu.UsageError, match="is a table"):
         await log.table("t").retain(time=10)
+
+
+@pytest.mark.more
+@archive_test(archivers=0)
+async def test_limit_without_an_archive_is_refused_and_creates_no_table(scenario):
+    log = await scenario.log()
+    with pytest.raises(corfu.UsageError, match="archive"):
+        await log.table("t").retain(time=10)
+    assert await log.streams() == []
+
+
+@pytest.mark.parametrize("role", [Role.READER, Role.WRITER])
+@keyed_test()
+async def test_limit_needs_an_admin_key_and_otherwise_creates_no_table(world, role):
+    key = await world.create("app", role)
+    world.client_key = lambda _role: key
+    log = await world.client(role=role)[0].open()
+    with pytest.raises(corfu.AccessError, match="what a stream or table keeps takes an admin's"):
+        await log.table("t").retain(time=10)
+    assert await log.streams() == []
+
+
+@pytest.mark.parametrize("stream", [None, "t"])
+@embedded_test()
+async def test_embedded_purge_removes_the_rows_that_have_just_expired(folder, stream):
+    log = await folder.log()
+    table = log.table("t")
+    await table.retain(time=100)
+    await table.put("old", "secret")
+    await asyncio.sleep(50)
+    await table.put("young", "value")
+    await asyncio.sleep(50.01)
+    assert await keys_of(table) == [b"old", b"young"]
+    await log.purge(stream)
+    assert await keys_of(table) == [b"young"]
+    assert b"secret" not in all_bytes(folder.disk)
+
+
+@pytest.mark.more
+@embedded_test()
+async def test_embedded_purge_frees_a_full_disk_before_it_expires_rows(folder):
+    folder.disk.capacity_bytes = 24 * FILE_BYTES
+    log = await folder.log()
+    table, bulk = log.table("t"), log.stream("bulk")
+    await table.retain(time=20)
+    await table.put("old", "secret")
+    for size in (10_000, 1):
+        with suppress(corfu.NotAppendedError):
+            while True:
+                await bulk.append(bytes(size), timeout=2)
+    await asyncio.sleep(30)
+    assert await keys_of(table) == [b"old"]
+    await bulk.delete()
+    await log.purge()
+    assert b"secret" not in all_bytes(folder.disk)
 
 
 @pytest.mark.parametrize("time", [0, -1, "1d", float("inf")])
