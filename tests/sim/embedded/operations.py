@@ -86,6 +86,7 @@ def operations(seed, count):
         "put": (2, lambda: (table(), key(), rng.choice((next(values), next(values), None)))),
         "put_all": (1, lambda: (table(), {each: next(values) for each in KEYS})),
         "rows": (2, lambda: (table(), key())),
+        "watch": (1, lambda: (table(), key(), next(values))),
         "transact": (2, lambda: (table(), stream(), key(), next(values))),
         "consume": (4, lambda: (*consumer(GROUPS), rng.choice(("raise", "raise", "skip")))),
         "project": (2, lambda: (*consumer(PROJECTIONS), rng.choice(TABLES), rng.choice((0, 3)))),
@@ -238,15 +239,19 @@ class Session:
 
     async def rows(self, log, seen, name, key):
         table, keys = log.table(name), ["k0", key, "k1", "k2", "missing"]
-        rows = await table.get(key), await table.get_many(keys), await table.items()
-        if not rows[2]:
-            # A watch would create the table.
-            return rows
-        watched = {}
-        async with aclosing(table.watch(key, mark_loaded=True)) as changes:
-            while (change := await anext(changes)) is not None:
-                watched[change.key] = change.value
-        return *rows, await table.items(key), sorted(row for row in watched.items() if row[1])
+        values = await table.get(key), await table.get_many(keys)
+        return *values, await table.items(), await table.items(key)
+
+    async def watch(self, log, seen, name, key, value):
+        """Watch a table and a row, each up to the end of its present rows, and then one change."""
+        for prefix in ("", key):
+            async with aclosing(log.table(name).watch(prefix, mark_loaded=True)) as changes:
+                loaded = {}
+                while (change := await anext(changes)) is not None:
+                    loaded[change.key] = change.value
+                await self.put(log, seen, name, key, value + prefix)
+                present = sorted(row for row in loaded.items() if row[1] is not None)
+                seen.append((present, tuple(await anext(changes))))
 
     async def transact(self, log, seen, table, stream, key, value):
         async def change(tx):
