@@ -37,6 +37,9 @@ const ROUNDS_MAX: u32 = 256;
 /// Longer waits count as this long, so that a pause between two bursts decides nothing.
 const COUNTED_MAX: Duration = Duration::from_millis(4);
 
+/// A CPU limit can be set or lifted while a process runs, and is noticed after at most this long.
+const CPU_CHECK_EVERY: Duration = Duration::from_secs(5);
+
 /// The durations of some consecutive waits, in ascending order.
 #[derive(Clone, Debug, Default)]
 struct Round {
@@ -135,23 +138,26 @@ impl Policy {
 }
 
 /// Times one wait after the other, and polls in those for which its `Policy` says so.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Poller {
     policy: Policy,
     began: Option<Instant>,
     has_spare_cpu: bool,
-}
-
-impl Default for Poller {
-    fn default() -> Self {
-        Self { policy: Policy::default(), began: None, has_spare_cpu: has_spare_cpu() }
-    }
+    cpu_checked: Option<Instant>,
 }
 
 impl Poller {
     /// Begins a wait, in place of one that has not ended.
     pub fn begin(&mut self) {
-        self.began = Some(Instant::now());
+        self.begin_at(Instant::now(), has_spare_cpu);
+    }
+
+    /// The check reads files, so only a wait that would poll makes it.
+    fn begin_at(&mut self, now: Instant, has_spare_cpu: impl FnOnce() -> bool) {
+        self.began = Some(now);
+        if self.policy.polls() && self.cpu_checked.is_none_or(|at| now >= at + CPU_CHECK_EVERY) {
+            (self.has_spare_cpu, self.cpu_checked) = (has_spare_cpu(), Some(now));
+        }
     }
 
     /// Ends the wait, if one has begun.
@@ -225,6 +231,18 @@ mod tests {
         let mut policy = Policy::default();
         polled(&mut policy, 200, fixed(80, 240));
         assert!(polled(&mut policy, 50_000, fixed(80, 240)) > 0.99);
+    }
+
+    #[test]
+    fn cpu_limit_is_checked_only_for_polling_and_then_regularly() {
+        let (mut poller, now) = (Poller::default(), Instant::now());
+        poller.begin_at(now, || unreachable!());
+        poller.policy.prefers_polling = true;
+        poller.begin_at(now, || true);
+        poller.begin_at(now + CPU_CHECK_EVERY / 2, || unreachable!());
+        assert!(poller.has_spare_cpu);
+        poller.begin_at(now + CPU_CHECK_EVERY, || false);
+        assert!(!poller.polls());
     }
 
     #[test]

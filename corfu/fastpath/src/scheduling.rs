@@ -26,6 +26,7 @@ pub fn run_first() {
 /// Returns false with one CPU or under a cgroup's CPU limit, where polling takes the time that the
 /// work needs. Timing the waits would not show that, because a limit delays few of them, but long.
 pub fn has_spare_cpu() -> bool {
+    // The call fails only beyond 1,024 CPUs. The limit is then unknown, and the set stays empty.
     // SAFETY: all zeros is the empty set, which the call fills up to the size that is passed.
     let allowed = unsafe {
         let mut cpus: libc::cpu_set_t = std::mem::zeroed();
