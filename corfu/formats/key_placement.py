@@ -1,7 +1,7 @@
 """Which hash places the keys of a native stream in slots. See rule `id-decides-placement`.
 
 The stream's id decides, because every writer, backup and recovery has it, and it never changes.
-The even ids from `_FIRST_MURMUR2_ID` on belong to the streams that use Java's hash.
+The even ids from `FIRST_MURMUR2_ID` on belong to the streams that use Java's hash.
 """
 
 from __future__ import annotations
@@ -14,17 +14,18 @@ from corfu.types import StreamId
 NATIVE_SHAPE = Shape(4, KeyHash.NATIVE, False, 0)
 """The shape of a stream for which no gateway has set one."""
 
-_FIRST_MURMUR2_ID = 1 << 30
+FIRST_MURMUR2_ID = 1 << 30
+"""It is above the limit that release 0.6 has for ids."""
 
 
 def is_murmur2_id(id_: int) -> bool:
     """Return True if `KeyHash.NATIVE` stands for Java's hash in the stream with this id."""
-    return id_ >= _FIRST_MURMUR2_ID and id_ % 2 == 0
+    return id_ >= FIRST_MURMUR2_ID and id_ % 2 == 0
 
 
 def id_after(last_id: int, *, murmur2: bool) -> int:
     """Return the lowest id above `last_id` for which `is_murmur2_id` gives this result."""
-    id_ = max(last_id + 1, _FIRST_MURMUR2_ID if murmur2 else 0)
+    id_ = max(last_id + 1, FIRST_MURMUR2_ID if murmur2 else 0)
     if is_murmur2_id(id_) != murmur2:
         id_ += 1
     assert is_murmur2_id(id_) == murmur2

@@ -5,8 +5,10 @@ import asyncio
 import pytest
 from aiokafka.partitioner import DefaultPartitioner
 
+from corfu.cluster.limits import ClusterLimit
 from corfu.formats.labels import partition_of, slot_of
 from corfu.gateway.kafka import messages as m
+from corfu.sequencer.handlers.limits import limit_usage
 from corfu.tools.mirror.state import MirrorSpec
 from tests.sim.archived_topics import consume
 from tests.sim.cluster import cluster_test
@@ -61,6 +63,24 @@ async def test_new_stream_places_keys_as_javas_producer_also_with_more_partition
     await asyncio.sleep(12)
     await write(log)
     assert await placed(scenario, count=7) == before | {(key, of_java(key, 7)) for key in KEYS}
+
+
+@scenario_test()
+async def test_group_with_a_high_id_processes_exactly_once_and_no_limit_is_near(scenario):
+    log, seen = await scenario.log(), []
+    await write(log)
+
+    def handle(tx, record):
+        seen.append(record.key)
+        if len(seen) == len(KEYS):
+            member.stop()
+
+    async with log.group("g", streams=["t"]) as member:
+        await member.process(handle)
+    assert sorted(seen) == sorted(KEYS)
+    core = scenario.replicas[0].process.core
+    used, limit = limit_usage(core.state, core.directory, archivers=0)[ClusterLimit.IDS]
+    assert used < 0.51 * limit
 
 
 @cluster_test(replicas=1)
