@@ -32,6 +32,9 @@ _KEY_TERMS_MAX = 256
 _BATCHES_US_MAX = 50_000
 """The keys of an entry's Kafka batches are unknown if decoding them is estimated to take longer."""
 
+_EXPANSION_MAX = 64
+"""They are also unknown if a batch expands by this factor, so a small write costs little time."""
+
 _NO_DICTIONARIES = Compression()
 
 
@@ -117,6 +120,7 @@ def _add_batch_terms(entry: bytes, runs: Sequence[tuple[int, int]], terms: set[i
     remaining = iter(batches)
     for stream, count in runs:
         for batch in islice(remaining, count):
-            records = yield from open_steps((yield from expand_steps(batch)))
+            expanded = yield from expand_steps(batch, _EXPANSION_MAX * len(batch))
+            records = yield from open_steps(expanded)
             keys = {record.key for record in records}
             terms.update([key_term(stream, key_hash(key)) for key in keys if key is not None])
