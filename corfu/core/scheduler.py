@@ -36,7 +36,6 @@ from corfu.messages import (
     ReadDelayed,
     ReadFiltered,
     ReadKeyed,
-    ReadLastOfKeys,
     ReadPartial,
 )
 from corfu.types import Address, Incarnation, RequestId
@@ -81,7 +80,7 @@ _DELAYED_S = 0.005
 """A request that was queued for this long shows that the server is overloaded."""
 
 _CROSSED_S = 0.02
-"""A scan or key lookup that arrives again this soon after its reply has crossed it in flight."""
+"""A scan that arrives again this soon after its reply was sent crossed the reply in flight."""
 
 _CROSSED_BUSY_S = 0.15
 """The same for any read under overload, when datagrams wait in the socket for several turns."""
@@ -238,7 +237,7 @@ class Scheduler:
             return _notice(request, _WAIT_S_MIN)
         if (
             self._replied
-            and isinstance(message, Read | ReadLastOfKeys)
+            and isinstance(message, Read)
             and now < self._replied.get((message, sender), -1.0)
         ):
             return []
@@ -337,9 +336,9 @@ class Scheduler:
     def _may_be_crossed(self, kind: WorkKind, request: _Request) -> bool:
         """Return True if a read was answered so late that its retransmission may be in flight."""
         message = request.message
-        if request.suspended or not isinstance(message, Read | ReadLastOfKeys):
+        if request.suspended or not isinstance(message, Read):
             return False
-        if kind in _SCANS or isinstance(message, ReadLastOfKeys):
+        if kind in _SCANS:
             return True
         # A Read with a longer wait is not retransmitted yet, and a follower renews it unchanged.
         is_retransmitted = message.wait_ms <= 1000 * _CROSSED_S
