@@ -37,6 +37,7 @@ from corfu.archiver.stores.settings import ArchiverSettings
 from corfu.archiver.stores.store import BadFileError, FileError, StoreError
 from corfu.archiver.worker.consumers import read_finished
 from corfu.archiver.worker.cut_pipeline import CutPipeline
+from corfu.archiver.worker.expiry import ClusterExpirer
 from corfu.archiver.worker.inventory import Inventory
 from corfu.archiver.worker.maintenance import Maintenance, pending_run
 from corfu.archiver.worker.maintenance_tasks import MaintenanceTasks
@@ -572,6 +573,19 @@ class Archive:
             return settings.heartbeat_s / 2
 
         await self._repeat("maintenance", step)
+
+    async def expire_rows(self) -> None:
+        """Delete the rows that have exceeded their table's time limit, until cancelled."""
+        expirer = ClusterExpirer(self._log, self._follower, self._problems.warn)
+
+        async def step() -> float:
+            if (view := self._follower.latest) is not None:
+                # A pass may be long, and each of its requests has a timeout.
+                with waiting():
+                    await expirer.step(view)
+            return self._settings.heartbeat_s
+
+        await self._repeat("expiry", step)
 
     async def move(self, url: str) -> None:
         """Copy the archive to an object store and commit the move, until cancelled."""

@@ -363,6 +363,7 @@ class ArchiverProcess:
                 purger = Purger(self.log, self._problems.warn)
                 self._worker_tasks.append(self._spawn_work(purger.run()))
                 self._worker_tasks.append(self._spawn_work(self.archive.remove_deleted_streams()))
+                self._worker_tasks.append(self._spawn_work(self.archive.expire_rows()))
         self._follow_move(self.archive, self._follower.members.moves_to)
 
     def _reserve_early(self) -> None:

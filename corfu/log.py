@@ -862,7 +862,8 @@ class Log(abc.ABC):
         """Apply all policies now, and remove the deleted records from the log's files.
 
         With `stream`, the deleted records of other streams may stay. This has the requirements of
-        `Stream.retain`. It does not change backups or mirrors.
+        `Stream.retain`. It does not change backups or mirrors. An embedded log first deletes the
+        rows that have outlived `Table.retain(time=)`; a cluster does that on its own schedule.
 
         Raises:
             UnavailableError: Files may still have deleted records. It is safe to repeat the call.

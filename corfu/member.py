@@ -314,7 +314,7 @@ class Member:
 
     async def process_batches(
         self,
-        handle: Callable[[Transaction, Sequence[StreamRecord]], object],
+        handle: Callable[[Transaction, list[StreamRecord]], object],
         *,
         size: int = BATCH_SIZE,
         tries: int | None = None,

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from datetime import datetime
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, cast, overload
 
 from corfu.api.internals import LogInternals
 from corfu.api.policy_arguments import Duration, checked_delay, checked_policy
@@ -32,6 +32,7 @@ from corfu.places import (
     OnLost,
     Place,
     checked_data,
+    checked_integer,
     checked_place,
     checked_records,
     encode_text,
@@ -360,25 +361,53 @@ class Stream:
                 return record
         raise UnwrittenError(position.offset, f"{position} is not a record of {self._name!r}")
 
+    @overload
     async def last(
         self,
+        count: None = None,
         *,
         key: bytes | str | None = None,
         on_lost: OnLost = "raise",
         timeout: float | None = None,
-    ) -> StreamRecord | None:
+    ) -> StreamRecord | None: ...
+
+    @overload
+    async def last(
+        self,
+        count: int,
+        *,
+        key: bytes | str | None = None,
+        on_lost: OnLost = "raise",
+        timeout: float | None = None,
+    ) -> list[StreamRecord]: ...
+
+    async def last(
+        self,
+        count: int | None = None,
+        *,
+        key: bytes | str | None = None,
+        on_lost: OnLost = "raise",
+        timeout: float | None = None,
+    ) -> StreamRecord | list[StreamRecord] | None:
         """Return the last record of this stream or of one key, or None if there is none.
 
-        The read is linearizable: it sees every append that was acknowledged before the call. The
-        result may be a tombstone, whose `data` is None. Deleted and trimmed records do not count.
+        With `count`, return a list of the last `count` records instead, oldest first. It is shorter
+        if there are fewer.
+
+        The read is linearizable: it sees every append that was acknowledged before the call. A
+        record may be a tombstone, whose `data` is None. Deleted and trimmed records do not count.
 
         Raises:
             UnknownStreamError: The stream does not exist.
-            LostError: A lost offset may have held a later record, and `on_lost` is "raise".
+            LostError: A lost offset may have held one of the records, and `on_lost` is "raise".
             UnavailableError: The search did not end within `timeout` seconds.
         """
         key, deadline = checked_bytes(key, "a key"), self._log.deadline(timeout)
-        return await self._log.scanner.last(self._name, key, on_lost, deadline)
+        wanted = 1 if count is None else checked_integer(count, "count")
+        if wanted < 0:
+            raise UsageError(f"count must be at least 0, not {wanted}")
+        records = await self._log.scanner.last(self._name, key, wanted, on_lost, deadline)
+        return next(iter(records), None) if count is None else records
 
     def scan(
         self,

@@ -68,6 +68,7 @@ from corfu.messages import (
     ReadFiltered,
     ReadKeyed,
     ReadLast,
+    ReadLastOfKeys,
     ReadPartial,
     ReadRun,
     Rebuild,
@@ -95,6 +96,7 @@ from .handlers.empty_offsets import find_empty
 from .handlers.fills import FillHandler
 from .handlers.full_chain import FullChainReporter
 from .handlers.head_decisions import HeadDecider
+from .handlers.key_lookups import read_last_of_keys
 from .handlers.last_match import read_last
 from .handlers.layouts import send_layout
 from .handlers.loads import ReadCached, RecordLoader
@@ -563,6 +565,7 @@ class StorageUnit:
             ReadPartial: self._filtered.read,
             LoadDictionary: self._filtered.load_dictionary,
             ReadLast: partial(read_last, self._context),
+            ReadLastOfKeys: partial(read_last_of_keys, self._context),
             GetTotals: partial(report_totals, self._context),
             Fill: self._fills.submit,
             Measure: self._measure,

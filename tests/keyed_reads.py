@@ -7,14 +7,21 @@ async def listed(items):
     return [item async for item in items]
 
 
+async def check_last(stream, key, records):
+    for count in (2, len(records) + 1):
+        assert await stream.last(count, key=key) == records[-count:], (key, count)
+
+
 async def check_keys(stream):
     """Check `scan`, `follow` and `last` for every key and some absent ones. Return all records."""
     records = await listed(stream.scan())
     assert await stream.last() == (records[-1] if records else None)
+    await check_last(stream, None, records)
     for key in sorted(({each.key for each in records} - {None}) | {b"", b"absent"}):
         own = [each for each in records if each.key == key]
         assert await listed(stream.scan(key=key)) == own, key
         assert await stream.last(key=key) == (own[-1] if own else None), key
+        await check_last(stream, key, own)
         follower = stream.follow(EARLIEST, key=key)
         assert [await anext(follower) for _ in own] == own, key
         await follower.aclose()

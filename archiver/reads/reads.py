@@ -151,16 +151,17 @@ async def read_page(
                 is_large = len(data) > sparse.WHOLE_BYTES_MAX * (run.end - run.first)
                 omits_streams = is_large and not omits_slots and _is_small_share(only, contents)
                 is_reduced = omits_slots or omits_streams or (only.keys and is_large)
-                if is_for_all and not (is_reduced or view.has_deleted(contents)):
+                has_deleted = view.has_deleted(contents)
+                if is_for_all and not (is_reduced or has_deleted):
                     parts.append(data)
                     continue
                 rows = (row for row in run.rows() if _concerns(view, query, row))
-                kept = (view.without_deleted(row, reducer.codec) for row in rows)
+                kept = (view.without_deleted(e, reducer.codec) if has_deleted else e for e in rows)
                 parts += (encoded := await reducer.encode_all(filter(None, kept), only))
-                if omits_streams:
+                if omits_streams or (only.keys and is_large):
                     counted = max(sum(map(len, encoded)), len(data) // _SCANNED_PER_BYTE_MAX)
                     size += counted - len(data)
-                is_cheap = only.choice and not view.has_deleted(contents)
+                is_cheap = (only.choice or only.keys) and not has_deleted
                 size += (_PARTIAL_ROW_BYTES if is_cheap else _OPENED_ROW_BYTES) * (
                     run.end - run.first
                 )

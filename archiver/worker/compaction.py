@@ -71,7 +71,7 @@ async def due_streams(
         policy, limit = state.policy, view.status.trim_mark
         if not policy.compacts or state.owner is PolicyOwner.UNADOPTED or stream in covered:
             continue
-        if policy.lag_s_min:
+        if policy.lag_s_min and not policy.expiry_s:
             limit = min(limit, older_than(ages, policy.lag_s_min))
         new = await inventory.kept_bytes(stream, done.until, limit) if limit > done.until else 0
         overdue = min(limit, older_than(ages, policy.lag_s_max)) if policy.lag_s_max else 0

@@ -14,7 +14,7 @@ from corfu.admin.admin_client import AdminClient, statuses
 from corfu.client.cluster import Cluster
 from corfu.client.settings import ClientSettings
 from corfu.cluster.goals import Goal, GoalRecord, GoalStatus
-from corfu.errors import UnavailableError
+from corfu.errors import Outcome, UnavailableError
 from corfu.messages import GoalIs, Rejected, SetGoal, StatusIs
 from corfu.types import Address, ClusterId, GoalId
 
@@ -35,20 +35,16 @@ async def set_goal(
             been submitted.
     """
     deadline = cluster.endpoint.now() + timeout_s
-    backoff = cluster.backoff()
-    while True:
-        message = SetGoal(cluster.endpoint.new_request(), goal, dry_run, undo)
-        try:
-            reply = await cluster.ask_leader(message, deadline, f"{goal}", _REPLY_TIMEOUT_S)
-        except UnavailableError as error:
-            raise UnavailableError(str(error), "not_applied" if dry_run else "unknown") from error
-        if isinstance(reply, GoalIs):
-            return reply
-        # The leader has too many requests, is enabling the goal's feature, or expects a spare.
-        await cluster.endpoint.sleep(backoff.next_s())
-        if isinstance(reply, Rejected) and deadline - cluster.endpoint.now() < _POLL_S:
-            text = f"{goal}: the leader is not ready: {reply.detail}"
-            raise UnavailableError(text, "not_applied" if dry_run else "unknown")
+    message = SetGoal(cluster.endpoint.new_request(), goal, dry_run, undo)
+    outcome: Outcome = "not_applied" if dry_run else "unknown"
+    try:
+        reply = await cluster.ask_until_ready(message, deadline, f"{goal}", _REPLY_TIMEOUT_S)
+    except UnavailableError as error:
+        raise UnavailableError(str(error), outcome) from error
+    if not isinstance(reply, GoalIs):
+        answer = reply.detail if isinstance(reply, Rejected) else type(reply).__name__
+        raise UnavailableError(f"{goal}: the leader answered: {answer}", outcome)
+    return reply
 
 
 async def newest_status(cluster: Cluster) -> StatusIs | None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 from corfu.client.cluster import Cluster
 from corfu.cluster.maintenance import detached_units
-from corfu.errors import CorfuError, UnavailableError
+from corfu.errors import CorfuError, Outcome, UnavailableError
 from corfu.health.summary import all_chains, is_up
 from corfu.health.units import rebuild_problems
 from corfu.messages import (
@@ -16,7 +16,6 @@ from corfu.messages import (
     MaintenanceIs,
     Message,
     Rejected,
-    Rejection,
     SetMaintenance,
 )
 from corfu.types import RequestId, UnitId
@@ -148,16 +147,14 @@ async def _ask(
     changes: bool = False,
 ) -> MaintenanceIs:
     """Send a request to the leader. `changes` is whether a timeout leaves the outcome unknown."""
-    endpoint = cluster.endpoint
-
-    while True:
-        try:
-            request = message(endpoint.new_request())
-            reply = await cluster.ask_leader(request, deadline, "maintenance")
-        except UnavailableError as error:
-            raise UnavailableError(str(error), "unknown" if changes else "not_applied") from error
-        if isinstance(reply, MaintenanceIs):
-            return reply
-        if isinstance(reply, Rejected) and reply.reason is not Rejection.BUSY:
-            raise MaintenanceRefusedError(f"refused: {reply.detail}")
-        await endpoint.sleep(_POLL_S)
+    request = message(cluster.endpoint.new_request())
+    outcome: Outcome = "unknown" if changes else "not_applied"
+    try:
+        reply = await cluster.ask_until_ready(request, deadline, "maintenance")
+    except UnavailableError as error:
+        raise UnavailableError(str(error), outcome) from error
+    if isinstance(reply, MaintenanceIs):
+        return reply
+    if isinstance(reply, Rejected):
+        raise MaintenanceRefusedError(f"refused: {reply.detail}")
+    raise UnavailableError(f"maintenance: the leader answered {type(reply).__name__}", outcome)

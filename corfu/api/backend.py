@@ -58,6 +58,19 @@ class Suffix(NamedTuple):
     value: Value | None = None
 
 
+class KeySuffix(NamedTuple):
+    """The result of a backward search for many keys, which covers `[start, unread_from)`.
+
+    `lasts` has the last offset there that may have each key hash, if any. `values` has the readable
+    entries at those offsets, ascending. The offsets from `unread_from` on need a scan.
+    """
+
+    start: Offset
+    unread_from: Offset
+    lasts: Mapping[int, Offset]
+    values: Sequence[Value]
+
+
 class RowMarks(NamedTuple):
     """A confirmed tail, and the write marks of a table and some rows. See `TableMarks`."""
 
@@ -369,6 +382,12 @@ class Backend(abc.ABC):
         """Search granted offsets above `archived_until` backwards; None if that needs a scan."""
 
     @abc.abstractmethod
+    async def read_last_of_keys(
+        self, only: Filter, start: Offset, end: Offset, deadline: float
+    ) -> KeySuffix | None:
+        """Like `read_last`, for each key of a filter with one stream and `FILTER_KEYS_MAX` keys."""
+
+    @abc.abstractmethod
     async def find_last(
         self, only: Filter, start: Offset, end: Offset, deadline: float
     ) -> Offset | None:
@@ -400,6 +419,9 @@ class Backend(abc.ABC):
     @abc.abstractmethod
     async def key_removals(self, stream: StreamId, deadline: float) -> KeyRemovals:
         """Return the present state of a stream for which a scan has called `on_replaced`."""
+
+    async def check_policy(self, policy: StreamPolicy, deadline: float) -> None:  # noqa: B027
+        """Raise the refusals of `set_policy` that do not depend on the stream."""
 
     @abc.abstractmethod
     async def set_policy(self, stream: str, policy: StreamPolicy, deadline: float) -> None:

@@ -124,11 +124,7 @@ class ClientSettings(Struct, frozen=True, kw_only=True):
     """Size of the in-memory cache of large appends' parts; 0 disables it."""
 
     row_cache_bytes: int | None = None
-    """Size of the cache of the rows that `Table.get` and `Transaction.get` have read.
-
-    By default it has 128 MiB. For `process` and other readers of many rows, it then grows while
-    half of the host's or container's memory is available.
-    """
+    """Size of the cache of the rows that were read by key. By default it has 128 MiB."""
 
     waits_for_erasures: bool = True
     """Wait in `connect` until a restored or recovered cluster has repeated its erasures.

@@ -36,6 +36,7 @@ from corfu.messages import (
     ReadDelayed,
     ReadFiltered,
     ReadKeyed,
+    ReadLastOfKeys,
     ReadPartial,
 )
 from corfu.types import Address, Incarnation, RequestId
@@ -80,7 +81,7 @@ _DELAYED_S = 0.005
 """A request that was queued for this long shows that the server is overloaded."""
 
 _CROSSED_S = 0.02
-"""A scan that arrives again this soon after its reply was sent crossed the reply in flight."""
+"""A scan or key lookup that arrives again this soon after its reply has crossed it in flight."""
 
 _CROSSED_BUSY_S = 0.15
 """The same for any read under overload, when datagrams wait in the socket for several turns."""
@@ -237,7 +238,7 @@ class Scheduler:
             return _notice(request, _WAIT_S_MIN)
         if (
             self._replied
-            and isinstance(message, Read)
+            and isinstance(message, Read | ReadLastOfKeys)
             and now < self._replied.get((message, sender), -1.0)
         ):
             return []
@@ -336,9 +337,9 @@ class Scheduler:
     def _may_be_crossed(self, kind: WorkKind, request: _Request) -> bool:
         """Return True if a read was answered so late that its retransmission may be in flight."""
         message = request.message
-        if request.suspended or not isinstance(message, Read):
+        if request.suspended or not isinstance(message, Read | ReadLastOfKeys):
             return False
-        if kind in _SCANS:
+        if kind in _SCANS or isinstance(message, ReadLastOfKeys):
             return True
         # A Read with a longer wait is not retransmitted yet, and a follower renews it unchanged.
         is_retransmitted = message.wait_ms <= 1000 * _CROSSED_S

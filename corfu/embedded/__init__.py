@@ -9,5 +9,5 @@ and `local_backend` implement the public `Log` with four parts, which share a `c
 - `stream_changes` trims and deletes.
 
 `names` stores the stream names. `cleaner` moves older entries to the segments that `catalog` lists,
-and `history` reads those.
+and `history` reads those. `expiry` deletes the old rows of tables.
 """

@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 from corfu.embedded.store import LocalStore
 from corfu.formats.filters import Filter
 from corfu.ports import DiskWorker
 from corfu.runtime.event_loop import background_task, wait_until_done
-from corfu.storage_units.storage.index_search import Candidates, IndexSearch
+from corfu.storage_units.storage.index_search import Candidates, IndexSearch, KeyCandidates
 from corfu.storage_units.storage.index_writer import IndexWriter
 from corfu.types import Offset
+
+T = TypeVar("T")
 
 Fetch = Callable[[str, int, int, float], Awaitable[bytes]]
 """Reads a file at a position, with a length and a timeout in seconds."""
@@ -54,9 +57,12 @@ class LocalIndex:
         search = IndexSearch(self._index, only)
         return await self._look_up(search, lambda: search.backward(offsets), timeout_s)
 
-    async def _look_up(
-        self, search: IndexSearch, attempt: Callable[[], Candidates], timeout_s: float
-    ) -> Candidates:
+    async def last_of_keys(self, only: Filter, offsets: range, timeout_s: float) -> KeyCandidates:
+        """See `IndexSearch.last_of_keys`."""
+        search = IndexSearch(self._index, only)
+        return await self._look_up(search, lambda: search.last_of_keys(offsets), timeout_s)
+
+    async def _look_up(self, search: IndexSearch, attempt: Callable[[], T], timeout_s: float) -> T:
         found = attempt()
         while search.missing:
             search.add_pages([await self._fetch(*each, timeout_s) for each in search.extents()])

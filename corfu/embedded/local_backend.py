@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from contextlib import aclosing
+from functools import partial
+from typing import TYPE_CHECKING
 
 from corfu.api.backend import (
     STRICT,
@@ -12,6 +14,7 @@ from corfu.api.backend import (
     Deletions,
     GroupCursors,
     KeyRemovals,
+    KeySuffix,
     QueueRules,
     ScanRules,
     Suffix,
@@ -45,6 +48,9 @@ from corfu.scans.internal_rows import RunLookup, label_streams, streams_of, with
 from corfu.stats import AppendStats
 from corfu.types import Offset, Position, StreamId
 
+if TYPE_CHECKING:
+    from corfu.embedded.expiry import LocalExpirer
+
 TIMEOUT_S = 30.0
 _QUEUE_BYTES_MAX = 16 << 20
 
@@ -55,6 +61,9 @@ class LocalBackend(Backend):
     Appends are group-committed, and reads return only durable entries. `corfu.embedded` lists the
     parts to which it delegates.
     """
+
+    start_expiry: Callable[[], LocalExpirer]
+    """Returns the expirer, which runs from the first call on. `LocalLog` sets this."""
 
     def __init__(self, context: LocalContext, on_close: Callable[[], None]) -> None:
         self.known = self._context = context
@@ -260,9 +269,16 @@ class LocalBackend(Backend):
             await self._change("trim", self._changes.trim_log(end, force=force), deadline)
         return max(end, self.known.trim_mark)
 
+    @property
+    def has_expiring_rows(self) -> bool:
+        """Whether a table has a time limit."""
+        return any(each.policy.expiry_s for each in self._catalog.manifest.streams.values())
+
     async def set_policy(self, stream: str, policy: StreamPolicy, deadline: float) -> None:
         """See `Backend`."""
         (id_,) = await self.stream_ids((stream,), deadline, create=False)
+        if policy.expiry_s:
+            self.start_expiry()
         await self._change("change a stream", self._changes.set_policy(id_, policy), deadline)
 
     async def delete_below(
@@ -294,7 +310,13 @@ class LocalBackend(Backend):
         ids = await self.stream_ids(() if stream is None else (stream,), deadline, create=False)
         # The members' heartbeats also report what they have finished.
         await self._change("purge", self.coordinator.announce_purge(), deadline)
-        await self._change("purge", self._writer.cleaner.purge(ids[0] if ids else None), deadline)
+        purge_files = partial(self._writer.cleaner.purge, ids[0] if ids else None)
+        if self.has_expiring_rows:
+            if self._catalog.reserve.is_in_use:
+                # The disk is full, and the tombstones need room.
+                await self._change("purge", purge_files(), deadline)
+            await self._change("purge", self.start_expiry().run(is_forced=True), deadline)
+        await self._change("purge", purge_files(), deadline)
         await self._change("purge", self._purge_consumers(), deadline)
 
     async def _purge_consumers(self) -> None:
@@ -423,3 +445,9 @@ class LocalBackend(Backend):
     ) -> Suffix | None:
         """See `Backend`."""
         return await self._reader.read_last(only, start, end, deadline - self._loop.time())
+
+    async def read_last_of_keys(
+        self, only: Filter, start: Offset, end: Offset, deadline: float
+    ) -> KeySuffix | None:
+        """See `Backend`."""
+        return await self._reader.read_last_of_keys(only, start, end, deadline - self._loop.time())

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractContextManager, nullcontext
+from functools import cache, partial
+from typing import TYPE_CHECKING
 
 from corfu.api.internals import LogInternals
 from corfu.embedded.context import LocalContext
@@ -18,6 +20,16 @@ from corfu.log import Log
 from corfu.messages import MemberId
 from corfu.ports import DiskWorker
 from corfu.types import Position
+
+if TYPE_CHECKING:
+    from corfu.embedded.expiry import LocalExpirer
+
+
+def _start_expiry(log: LogInternals, context: LocalContext) -> LocalExpirer:
+    # Imported late, because a program without tables must not load their code.
+    from corfu.embedded.expiry import LocalExpirer
+
+    return LocalExpirer(log, context)
 
 
 class LocalLog(Log):
@@ -73,6 +85,9 @@ class LocalLog(Log):
         self._lease_clock = lease_clock or loop.time
         self.lifetime: AsyncGenerator[None, None] | None = None
         """Keeps alive the generator that calls `close_with_loop` when the loop ends."""
+        self._backend.start_expiry = cache(partial(_start_expiry, internals, context))
+        if self._backend.has_expiring_rows:
+            self._backend.start_expiry()
 
     @property
     def appending(self) -> bool:

@@ -6,9 +6,10 @@ import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from functools import partial
 
-from corfu.api.backend import ScanRules, Suffix
+from corfu.api.backend import KeySuffix, ScanRules, Suffix
 from corfu.embedded import history
 from corfu.embedded.context import LocalContext
+from corfu.embedded.followers import LocalFollowers
 from corfu.embedded.index import LocalIndex
 from corfu.embedded.row_reader import RowReader
 from corfu.embedded.rows import value_of
@@ -16,10 +17,15 @@ from corfu.errors import ConflictError, UnavailableError, UsageError, WireError
 from corfu.formats.filters import Filter
 from corfu.formats.large import is_main, is_part
 from corfu.formats.value import Value, data_value
-from corfu.runtime.event_loop import shielded
 from corfu.types import Offset, State
 
 _READ_BYTES = 1 << 20
+
+_SHARED_READ_S = 5.0
+"""After this long, followers stop waiting for their shared read, and read by themselves."""
+
+_LOOKUP_BYTES = 4 << 20
+"""The most bytes of entries that one search for many keys holds. The caller asks for the rest."""
 
 _UNSEARCHED_OFFSETS_MAX = 4
 """So few offsets, which a follower usually finds in the cache, are read without the index."""
@@ -37,6 +43,7 @@ class LocalReader:
         self._store = context.store
         self._catalog = context.catalog
         self.index = LocalIndex(context.store, context.worker, context.loop, self._fetch)
+        self._followers = LocalFollowers(context, self._read_new)
 
     @property
     def archived_until(self) -> Offset:
@@ -68,7 +75,7 @@ class LocalReader:
         while scan.end is None or at < scan.end:
             mark, tail = self._context.trim_mark, self._context.tail
             if at >= tail:
-                await shielded(self._context.progress)
+                at = await self._followers.wait(only if rules.may_share else None, at)
                 yield []
                 continue
             if at < mark:
@@ -118,6 +125,31 @@ class LocalReader:
         if found == [start]:
             suffix = Suffix(start, end, *await self._load(only, found, timeout_s))
         return suffix if self._unchanged_from <= start < end else None
+
+    async def read_last_of_keys(
+        self, only: Filter, start: Offset, end: Offset, timeout_s: float
+    ) -> KeySuffix | None:
+        """See `Backend`."""
+        if (start := max(start, self._unchanged_from)) >= end:
+            return None
+        found = await self.index.last_of_keys(only, range(start, end), timeout_s)
+        offsets, values, room = sorted(set(found.lasts.values())), list[Value](), _LOOKUP_BYTES
+        while offsets and self._unchanged_from <= found.start:
+            if room <= 0:
+                found = found.above(offsets[-1])
+                break
+            (value,) = await self._load(only, [offsets.pop()], timeout_s)
+            values.append(value)
+            room -= value.size
+        is_valid = self._unchanged_from <= found.start < end
+        return KeySuffix(*found, values[::-1]) if is_valid else None
+
+    async def _read_new(self, start: Offset) -> list[Value]:
+        """Return the next values below the tail, or none if records may have been deleted there."""
+        if start < self._unchanged_from:
+            return []
+        values = await self._load(None, range(start, self._context.tail), _SHARED_READ_S)
+        return values if start >= self._unchanged_from else []
 
     async def _load(
         self, only: Filter | None, offsets: Sequence[int], timeout_s: float

@@ -52,8 +52,10 @@ class StreamChanges:
             for each in tables
             if needs_all_rows(each.name, each.kind)
         ]
+        table_ids = {each.id for each in tables}
         for name, stream in ids.items():
-            if kind := policy_hold(catalog.manifest.state_of(stream).policy):
+            kind = policy_hold(catalog.manifest.state_of(stream).policy)
+            if kind and stream not in table_ids:
                 first = self._first_offsets.get(stream, Offset(0))
                 holds.append(Hold(first, kind, stream, stream_name=name))
         for group, name, offset in self._context.coordinator.held_offsets(only_queues=True):
@@ -77,7 +79,7 @@ class StreamChanges:
 
     async def set_policy(self, stream: StreamId, policy: StreamPolicy) -> None:
         """See `Backend`."""
-        if self._is_table(stream) and replace(policy, lag_s_max=0) != TABLE_POLICY:
+        if self._is_table(stream) and replace(policy, lag_s_max=0).with_expiry(0) != TABLE_POLICY:
             raise UsageError(_IS_TABLE)
 
         def edit(manifest: LocalManifest) -> None:

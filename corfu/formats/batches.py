@@ -294,12 +294,12 @@ def expand_batch(batch: bytes, bytes_max: int | None = None) -> ExpandedBatch:
         BadBatchError: The batch is malformed, or expands beyond `bytes_max` or the format's limit.
         ImportError: The codec's library is not installed.
     """
-    return finish(_expand(batch, _head_of(batch), bytes_max=bytes_max))
+    return finish(expand_steps(batch, bytes_max))
 
 
-def expand_steps(batch: bytes) -> Steps[ExpandedBatch]:
+def expand_steps(batch: bytes, bytes_max: int | None = None) -> Steps[ExpandedBatch]:
     """Like `expand_batch`, but in steps."""
-    return _expand(batch, _head_of(batch))
+    return _expand(batch, _head_of(batch), bytes_max=bytes_max)
 
 
 def count_sharing_entry(batches: Sequence[bytes]) -> Steps[int]:

@@ -24,8 +24,8 @@ _SCAN_FACTOR = 6
 ROW_MARKER = b"\xfc"
 """Precedes a row among the entries of a unit's reply. No format version has this number."""
 
-_RECORDS_MAX = 16
-"""An entry with more matching records is sent whole, since each costs a pass over the labels."""
+_RECORDS_MAX = 64
+"""An entry with more matching records is sent whole. A request has at most this many keys."""
 
 _ALL_BITS = 2**64 - 1
 
@@ -40,10 +40,17 @@ def select_labels(
     """
     summary = summary_of(headers)
     columns = codec.columns(headers)
-    if isinstance(columns, MissingCodec) or (keys := key_column(columns)) is None:
+    if isinstance(columns, MissingCodec):
         return None
-    find = key_indexes if codec.native is None else codec.native.key_indexes
-    indexes = find(keys, count, list(hashes), mask & record_keys.HASH_MASK)
+    mask &= record_keys.HASH_MASK
+    if codec.native is not None:
+        selected: tuple[list[int], bytes] | None = codec.native.select_labels(
+            summary.runs, columns, count, list(hashes), mask
+        )
+        if selected is not None:
+            return selected if len(selected[0]) <= _RECORDS_MAX else None
+    keys = key_column(columns)
+    indexes = None if keys is None else key_indexes(keys, count, list(hashes), mask)
     if indexes is None or len(indexes) > _RECORDS_MAX:
         return None
     return indexes, encode_headers(labels_at(summary, columns, count, indexes)) if indexes else b""

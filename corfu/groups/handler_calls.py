@@ -95,7 +95,7 @@ def is_simulated() -> bool:
 def check_handler(handle: object) -> None:
     """Raise UsageError unless a call of `handle` runs its code, or returns an awaitable."""
     if not callable(handle):
-        raise UsageError(f"run() takes a function, not {type(handle).__name__}")
+        raise UsageError(f"the handler must be a function, not {type(handle).__name__}")
     for each in (handle, type(handle).__call__):
         if inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each):
             raise UsageError(

@@ -13,6 +13,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `network`: measurement of the links between servers.
 - `maintenance`: maintenance and clean stops of storage units.
 - `retained`: the entries that a returning unit still has, and the ends of lost ranges.
+- `key_lookups`: the last entries of many record keys.
 - `totals`: the number and size of each stream's records on a unit.
 - `paxos`: messages between sequencer replicas.
 - `directory`, `groups`, `gateways`, `keys`: streams and retention, consumer groups, gateway
@@ -48,6 +49,7 @@ from corfu.messages.gateway_reports import *
 from corfu.messages.gateways import *
 from corfu.messages.groups import *
 from corfu.messages.holds import *
+from corfu.messages.key_lookups import *
 from corfu.messages.keys import *
 from corfu.messages.kinds import EXTENDED_KINDS, EXTENDED_MESSAGE_MIN, NUMBERED, ROLES
 from corfu.messages.kinds import REPLIES as REPLIES

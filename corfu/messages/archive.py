@@ -110,6 +110,12 @@ _UNTIL_FINISHED = 2**62
 Older programs reject unknown fields, but ignore this one unless the policy compacts.
 """
 
+_EXPIRY = 2**62
+"""`StreamPolicy.lag_s_min` of a table whose rows expire is this plus their time limit.
+
+Older programs would reject a new field, and would apply `time_s` without tombstones.
+"""
+
 
 class StreamPolicy(Struct, frozen=True):
     """What a stream keeps.
@@ -120,7 +126,7 @@ class StreamPolicy(Struct, frozen=True):
         size_bytes: Records beyond the newest this many bytes are deleted; 0 for no limit.
         compacts: Whether a record is deleted once its key has a later record.
         tombstones_s: How long a tombstone outlives the last earlier record of its key.
-        lag_s_min: Younger records are not compacted.
+        lag_s_min: Younger records are not compacted, unless this holds `expiry_s`.
         lag_s_max: A compaction starts when a record has waited this long for one; 0 for no limit.
     """
 
@@ -141,6 +147,19 @@ class StreamPolicy(Struct, frozen=True):
     def deletes_finished(self) -> bool:
         """Whether a record is deleted once the stream's queues and groups have all finished it."""
         return self.tombstones_s == _UNTIL_FINISHED and not self.compacts
+
+    @property
+    def expiry_s(self) -> int:
+        """How long a table keeps a row after its last write; 0 for no limit."""
+        return max(0, self.lag_s_min - _EXPIRY)
+
+    def with_expiry(self, time_s: int) -> StreamPolicy:
+        """Return a table's policy with another `expiry_s`."""
+        return replace(self, lag_s_min=time_s and _EXPIRY + time_s)
+
+    def for_table(self) -> StreamPolicy:
+        """Return the policy with which a table applies `time_s` to its rows."""
+        return replace(self, time_s=0).with_expiry(self.time_s)
 
 
 KEEP_FOREVER = StreamPolicy(inherits=False)

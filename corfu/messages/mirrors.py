@@ -42,6 +42,13 @@ class CheckNotCopy(SequencerMessage, frozen=True):
     stream: StreamId
 
 
+@numbered(660, Role.WRITER)
+class CreateWithNativeHash(SequencerMessage, frozen=True):
+    """Like `FindStreams` with `create`, but a new stream gets no id that selects Java's hash."""
+
+    name: str
+
+
 @numbered(463, reply=True)
 class MirrorUpdated(SequencerMessage, frozen=True):
-    """Reply to each request of this module, once it has taken effect."""
+    """Reply to each other request of this module, once it has taken effect."""

@@ -211,9 +211,13 @@ class EnableConditions(Message, frozen=True):
 
 @numbered(442, Role.READER)
 class LookUpShapes(NamedRequest, SequencerMessage, frozen=True):
-    """Client to leader: look up the ids and shapes of these streams."""
+    """Client to leader: look up the ids and shapes of these streams.
+
+    The old form `wants_placements`, the results of `placement_of`, which release 0.6 lacks.
+    """
 
     names: tuple[str, ...]
+    wants_placements: bool = False
 
     def to_wire(self) -> GetShapes:
         return GetShapes(self.request, (*self.names, _NO_NAME))
@@ -339,7 +343,9 @@ def _from_set_archive(message: SetArchive) -> NamedRequest | None:
 
 def _from_get_shapes(message: GetShapes) -> NamedRequest | None:
     names = tuple(name for name in message.names if name != _NO_NAME)
-    return None if names == message.names else LookUpShapes(message.request, names)
+    if names == message.names:
+        return None
+    return LookUpShapes(message.request, names, wants_placements=True)
 
 
 def _from_open_group(message: OpenGroup) -> NamedRequest | None:

@@ -1,16 +1,21 @@
-"""The search for the last record of a stream or a key.
+"""The search for the last records of a stream or a key.
 
 The search examines ranges of offsets, from the highest range to the lowest. Usually an index
 supplies the entry at once. Holes, loss and the archive are left to a forward scan of
-the range. The least size of a range doubles each time, which bounds the cost of false positives.
+the range. The least size of a range doubles each time, which bounds the number of requests and the
+cost of false positives. A range with far too many records is abandoned for a smaller one.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable
+import sys
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing
 from typing import NamedTuple, Protocol
+
+from msgspec.structs import replace
 
 from corfu.api.backend import Backend, ScanRules, Suffix, TombstoneCheck
 from corfu.api.context import LogContext
@@ -26,14 +31,25 @@ from corfu.errors import (
 from corfu.formats.filters import Filter, key_filter
 from corfu.formats.large import is_main
 from corfu.formats.value import Value
-from corfu.places import OnLost
+from corfu.places import OnLost, Place, end_of
 from corfu.stream_records import RecordSelector, StreamRecord
 from corfu.types import Offset, State, StreamId
 
 _UNINDEXED_OFFSETS_MIN = 16
 """Least size of a range for which no index is available."""
 
+_SURPLUS_MAX = 4
+"""A scan is abandoned once it has found more than this many times the wanted records."""
+
+_Result = StreamRecord | CorfuError
+"""A record, or the error of an unreadable offset. The error is raised only if the records after it
+are too few."""
+
 _RULES = ScanRules(accepts_starts=True, tombstones=TombstoneCheck.SINCE_FIRST_PAGE)
+
+
+class _DenseRangeError(Exception):
+    """A range has so many records that a search of its upper part costs less than its scan."""
 
 
 class ValueSource(Protocol):
@@ -53,10 +69,10 @@ class ValueSource(Protocol):
 
 
 class LastRecordQuery(NamedTuple):
-    """The record to find. A `key` of None matches every record of the stream.
+    """The records to find. A `key` of None matches every record of the stream.
 
     With `is_background`, the search waits for no missing archive file, and each step renews its
-    deadline by the log's timeout.
+    deadline by the log's timeout. With `omits_data`, the records lack their data and headers.
     """
 
     stream: StreamId
@@ -65,9 +81,10 @@ class LastRecordQuery(NamedTuple):
     on_lost: OnLost
     on_entry: Callable[[Value], None] | None
     is_background: bool = False
+    omits_data: bool = False
 
 
-async def find_suffix(
+async def _find_suffix(
     backend: Backend, only: Filter, begin: Offset, stop: Offset, deadline: float
 ) -> Suffix | None:
     """Ask the index of the units, or else that of the archive, for the last match of a range."""
@@ -85,6 +102,7 @@ class LastRecordSearch:
         self._log = source.log
         self._query = query
         self._deadline = deadline
+        self._end: Place | None = None
         self._keys = None if query.key is None else (query.key,)
         self._only = key_filter((query.stream,), self._keys)
         # Rule `part-lost-all-lost`: a reader that skips losses must notice every lost part.
@@ -94,42 +112,82 @@ class LastRecordSearch:
 
     async def run(self, begin: Offset, stop: Offset) -> StreamRecord | None:
         """Return the last record in `[begin, stop)`. See `Scanner.last_record`."""
-        backend, width = self._log.backend, 1
-        while begin < stop:
+        records, error = await self._search(begin, stop, 1)
+        if error is not None:
+            raise error
+        return records[0] if records else None
+
+    async def run_many(self, begin: Offset, end: Place, count: int) -> list[StreamRecord]:
+        """Return the last `count` records in `[begin, end)` that are not trimmed, in log order."""
+        records, error = await self._search(begin, end, count)
+        if error is not None and not isinstance(error, TrimmedError):
+            raise error
+        return records[::-1]
+
+    async def _search(
+        self, begin: Offset, end: Place, count: int
+    ) -> tuple[list[StreamRecord], CorfuError | None]:
+        """Return up to `count` records, newest first, and the error that has ended the search."""
+        backend, width, count = self._log.backend, 1, min(count, sys.maxsize)
+        self._end, stop = end, end_of(end)
+        records: list[StreamRecord] = []
+        while begin < stop and (wanted := count - len(records)):
             self._time_left()
-            suffix = await find_suffix(backend, self._only, begin, stop, self._deadline)
+            suffix = await _find_suffix(backend, self._only, begin, stop, self._deadline)
             if suffix is None:
                 suffix, width = Suffix(stop, stop), max(width, _UNINDEXED_OFFSETS_MIN)
             start = Offset(max(begin, min(suffix.start, stop - width)))
+            results: list[_Result] = []
             try:
-                result = await self._examine(suffix, stop) or await self._scan(start, suffix.start)
+                results += await self._examine(suffix, stop, wanted)
+                if _needs_more(results, wanted):
+                    is_wide = suffix.start - start > _UNINDEXED_OFFSETS_MIN
+                    wanted -= len(results)
+                    results += await self._scan(start, suffix.start, wanted, may_abandon=is_wide)
+            except _DenseRangeError:
+                start, width = suffix.start, max(1, (suffix.start - start) // 8)
             except (MissedTombstoneError, TrimmedError):
                 # The stream's policy has deleted records of this range during the scan.
                 continue
-            if isinstance(result, CorfuError):
-                raise result
-            if result is not None:
-                return result
+            for result in results:
+                if isinstance(result, CorfuError):
+                    return records, result
+                records.append(result)
             stop, width = start, 2 * width
-        return None
+        assert len(records) <= count
+        return records, None
 
-    async def _examine(self, suffix: Suffix, stop: Offset) -> StreamRecord | CorfuError | None:
+    async def _examine(self, suffix: Suffix, stop: Offset, wanted: int) -> list[_Result]:
         start, unread_from, value = suffix
         if value is not None and is_main(value.headers):
-            return await self._scan(start, stop)
-        return await self._scan(unread_from, stop) or await self._last_of([value] if value else [])
+            return await self._scan(start, stop, wanted)
+        results = await self._scan(unread_from, stop, wanted)
+        if value is not None and _needs_more(results, wanted):
+            results += await self._last_of([value], wanted - len(results))
+        return results
 
-    async def _scan(self, start: Offset, stop: Offset) -> StreamRecord | CorfuError | None:
+    async def _scan(
+        self, start: Offset, stop: Offset, wanted: int, *, may_abandon: bool = False
+    ) -> list[_Result]:
+        """Return the last `wanted` results of a range, newest first.
+
+        Raises:
+            _DenseRangeError: With `may_abandon`, if the range has far more results.
+        """
         if start >= stop:
-            return None
-        result = None
+            return []
+        results, found = deque[_Result](maxlen=wanted), 0
         lists = self._source.joined_scan(start, stop, self._time_left(), self._only, self._rules)
         async with aclosing(lists):
             async for values in lists:
-                result = await self._last_of(values) or result
+                newer = await self._last_of(values, wanted)
+                results.extendleft(reversed(newer))
+                found += len(newer)
                 if values and values[-1].offset + 1 < stop:
                     self._time_left()
-        return result
+                    if may_abandon and found > _SURPLUS_MAX * wanted:
+                        raise _DenseRangeError
+        return list(results)
 
     def _time_left(self) -> float:
         """Return the seconds until the deadline. Raises UnavailableError if it has passed."""
@@ -140,33 +198,40 @@ class LastRecordSearch:
             raise UnavailableError(f"the last record of {self._query.name!r} was not found in time")
         return left
 
-    async def _last_of(self, values: list[Value]) -> StreamRecord | CorfuError | None:
-        """Return the last record, or the error of an unreadable offset that follows it.
-
-        The error is not raised yet, because a later record makes it irrelevant.
-        """
+    async def _last_of(self, values: list[Value], wanted: int) -> list[_Result]:
+        """Return the last `wanted` results of some values, newest first, up to the first error."""
         skipped = (State.JUNK, State.LOST) if self._query.on_lost == "skip" else (State.JUNK,)
+        results: list[_Result] = []
         try:
             for value in reversed(values):
                 if value.state is State.DATA:
                     if self._query.on_entry is not None:
                         self._query.on_entry(value)
-                    if value.headers and (record := await self._last_in(value)) is not None:
-                        return record
+                    if value.headers:
+                        results += await self._last_in(value, wanted - len(results))
+                    if len(results) == wanted:
+                        break
                 elif value.state not in skipped:
                     self._source.require_data(value)
         except (ConflictError, LostError, MissingCodecError, TrimmedError) as error:
-            return error
-        return None
+            results.append(error)
+        return results
 
-    async def _last_in(self, value: Value) -> StreamRecord | None:
+    async def _last_in(self, value: Value, wanted: int) -> Iterable[StreamRecord]:
+        """Return the last `wanted` records of an entry, newest first."""
         log, names = self._log, {self._query.stream: self._query.name}
-        selector = RecordSelector(names, None, 0, None, log.backend.codec, keys=self._keys)
-        record, is_done = None, False
+        selector = RecordSelector(names, None, 0, self._end, log.backend.codec, keys=self._keys)
+        records, is_done = deque[StreamRecord](maxlen=wanted), False
         while not is_done:
             is_done = selector.take(value)
-            if parts := selector.batch(log.reads, log.now()).parts:
-                record = parts[-1][len(parts[-1]) - 1]
+            for part in selector.batch(log.reads, log.now()).parts:
+                records.extendleft(part[index] for index in range(len(part))[-wanted:])
             if not is_done:
                 await asyncio.sleep(0)
-        return record
+        if self._query.omits_data:
+            return [replace(record, data=None, headers=()) for record in records]
+        return records
+
+
+def _needs_more(results: list[_Result], wanted: int) -> bool:
+    return len(results) < wanted and not any(isinstance(each, CorfuError) for each in results)

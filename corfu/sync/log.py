@@ -735,15 +735,37 @@ class SyncStream:
         """See `Stream.read`."""
         return self._log._thread.call(self._stream.read(position, timeout=timeout))
 
+    @overload
     def last(
         self,
+        count: None = None,
         *,
         key: bytes | str | None = None,
         on_lost: OnLost = "raise",
         timeout: float | None = None,
-    ) -> StreamRecord | None:
+    ) -> StreamRecord | None: ...
+
+    @overload
+    def last(
+        self,
+        count: int,
+        *,
+        key: bytes | str | None = None,
+        on_lost: OnLost = "raise",
+        timeout: float | None = None,
+    ) -> list[StreamRecord]: ...
+
+    def last(
+        self,
+        count: int | None = None,
+        *,
+        key: bytes | str | None = None,
+        on_lost: OnLost = "raise",
+        timeout: float | None = None,
+    ) -> StreamRecord | list[StreamRecord] | None:
         """See `Stream.last`."""
-        return self._log._thread.call(self._stream.last(key=key, on_lost=on_lost, timeout=timeout))
+        search = self._stream.last(count, key=key, on_lost=on_lost, timeout=timeout)
+        return self._log._thread.call(search)
 
     def scan(
         self,

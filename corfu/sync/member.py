@@ -106,7 +106,7 @@ class SyncMember:
 
     def process_batches(
         self,
-        handle: Callable[[SyncTransaction, Sequence[StreamRecord]], object],
+        handle: Callable[[SyncTransaction, list[StreamRecord]], object],
         *,
         size: int = BATCH_SIZE,
         tries: int | None = None,

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Iterable
 from datetime import datetime
-from typing import Any, Protocol, TypeVar, overload
+from typing import Any, Literal, Protocol, TypeVar, overload
 
 from corfu.api.context import LogContext
 from corfu.api.policy_arguments import Duration
@@ -14,7 +14,7 @@ from corfu.places import LATEST, Edge, OnLost, Place
 from corfu.streams import GivenHeaders, Stream, StreamRecord
 from corfu.sync.iterators import blocking, resolved_start
 from corfu.sync.thread import LogThread
-from corfu.transactional.tables import Change, Table
+from corfu.transactional.tables import Change, Table, checked_keys
 from corfu.transactional.transactions import Caller, Transaction
 from corfu.types import Offset, Position
 
@@ -73,6 +73,34 @@ class SyncTable:
         """See `Table.get`."""
         return self._thread.call(self._table.get(key, default, stale=stale, timeout=timeout))
 
+    @overload
+    def get_many(
+        self, keys: Iterable[bytes | str], *, stale: bool = ..., timeout: float | None = ...
+    ) -> list[bytes | None]: ...
+
+    @overload
+    def get_many(
+        self,
+        keys: Iterable[bytes | str],
+        default: T,
+        *,
+        stale: bool = ...,
+        timeout: float | None = ...,
+    ) -> list[bytes | T]: ...
+
+    def get_many(
+        self,
+        keys: Iterable[bytes | str],
+        default: Any = None,
+        *,
+        stale: bool = False,
+        timeout: float | None = None,
+    ) -> list[Any]:
+        """See `Table.get_many`."""
+        # The program's iterator must not run in the log's thread.
+        own = checked_keys(keys)
+        return self._thread.call(self._table.get_many(own, default, stale=stale, timeout=timeout))
+
     def items(
         self, prefix: bytes | str = b"", *, stale: bool = False, timeout: float | None = None
     ) -> list[tuple[bytes, bytes]]:
@@ -96,21 +124,44 @@ class SyncTable:
         return self._thread.call(self._table.erase_key(key, purge=purge, timeout=timeout))
 
     def retain(
-        self, *, max_compaction_lag: Duration | None = None, timeout: float | None = None
+        self,
+        *,
+        time: Duration | None = None,
+        max_compaction_lag: Duration | None = None,
+        timeout: float | None = None,
     ) -> None:
         """See `Table.retain`."""
         self._thread.call(
-            self._table.retain(max_compaction_lag=max_compaction_lag, timeout=timeout)
+            self._table.retain(time=time, max_compaction_lag=max_compaction_lag, timeout=timeout)
         )
 
+    @overload
     def watch(
-        self, prefix: bytes | str = b"", *, idle_timeout: float | None = None
-    ) -> Generator[Change, None, None]:
+        self,
+        prefix: bytes | str = ...,
+        *,
+        idle_timeout: float | None = ...,
+        mark_loaded: Literal[False] = ...,
+    ) -> Generator[Change, None, None]: ...
+
+    @overload
+    def watch(
+        self, prefix: bytes | str = ..., *, idle_timeout: float | None = ..., mark_loaded: bool
+    ) -> Generator[Change | None, None, None]: ...
+
+    def watch(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        idle_timeout: float | None = None,
+        mark_loaded: bool = False,
+    ) -> Generator[Change | None, None, None]:
         """See `Table.watch`."""
         self._thread.check()
         # A watch starts no lower than the tail that its client knows.
         resolved_start(self._thread, self._log, LATEST)
-        return blocking(self._thread, self._table.watch(prefix, idle_timeout=idle_timeout))
+        changes = self._table.watch(prefix, idle_timeout=idle_timeout, mark_loaded=mark_loaded)
+        return blocking(self._thread, changes)
 
 
 class SyncTransaction:
@@ -129,6 +180,20 @@ class SyncTransaction:
     def get(self, table: SyncTable, key: bytes | str, default: T | None = None) -> bytes | T | None:
         """See `Transaction.get`."""
         return self._thread.call(self._tx.get(_table_of(table), key, default))
+
+    @overload
+    def get_many(self, table: SyncTable, keys: Iterable[bytes | str]) -> list[bytes | None]: ...
+
+    @overload
+    def get_many(
+        self, table: SyncTable, keys: Iterable[bytes | str], default: T
+    ) -> list[bytes | T]: ...
+
+    def get_many(
+        self, table: SyncTable, keys: Iterable[bytes | str], default: Any = None
+    ) -> list[Any]:
+        """See `Transaction.get_many`."""
+        return self._thread.call(self._tx.get_many(_table_of(table), checked_keys(keys), default))
 
     def items(self, table: SyncTable, prefix: bytes | str = b"") -> list[tuple[bytes, bytes]]:
         """See `Transaction.items`."""

@@ -17,7 +17,7 @@ from corfu.formats.labels import NewRecord
 from corfu.groups.dead_letters import append_dead_letter, is_being_erased, is_deleted
 from corfu.stream_records import StreamRecord
 from corfu.transactional.manual_transaction import ManualTransaction
-from corfu.transactional.transaction_reads import TRANSACTION_SCANS, TransactionReads
+from corfu.transactional.transaction_reads import TransactionReads
 from corfu.transactional.transactions import Transaction
 from corfu.types import Offset, StreamId
 
@@ -43,7 +43,7 @@ class _LetterReads(TransactionReads):
     """The reads of a transaction that also depends on the existence of a failed record."""
 
     def __init__(self, log: LogInternals, failed: FailedRecord, letter: NewRecord) -> None:
-        super().__init__(log, TRANSACTION_SCANS)
+        super().__init__(log)
         self._failed = failed
         self._letter = letter
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import copy_context
 from typing import NamedTuple, TypeVar
 
@@ -23,7 +23,6 @@ from corfu.errors import (
     TooLargeError,
     WriteInTransactionError,
 )
-from corfu.formats.labels import SLOTS
 from corfu.groups.dead_letters import MemberCrashedError
 from corfu.groups.handler_calls import start_in_context
 from corfu.messages import GROUP_SLOTS, GuardedInfo
@@ -119,18 +118,6 @@ class _Progress(NamedTuple):
 
 class _BatchReturnedError(Exception):
     """The member was interrupted while it waited for a retry."""
-
-
-def _keys_to_validate(records: Sequence[StreamRecord]) -> Collection[bytes]:
-    """Return the keys of a batch, under which handlers usually keep their state.
-
-    Their write marks save a scan of the table, which would return the rows of all other members
-    too. A member with most of the slots has little to save.
-    """
-    slots = [each.slot for each in records]
-    if max(slots) - min(slots) >= SLOTS // 2:
-        return ()
-    return dict.fromkeys([each.key for each in records if each.key is not None])
 
 
 class Processor:
@@ -265,7 +252,10 @@ class Processor:
         progress, self._reached = _Progress(0), 0
         try:
             processed = await self._caller.in_loop(self._read_done(tx, records))
-            tx._expect_keys(_keys_to_validate(records))
+            # Handlers usually keep their state under the keys of the records.
+            keys = {each.key: None for each in records if each.key is not None}
+            slots = [each.slot for each in records]
+            tx._expect_keys(keys, is_main_writer=max(slots) - min(slots) >= GROUP_SLOTS // 2)
             with tx._running():
                 progress = await self._handle(tx, records, processed)
             await self._caller.in_loop(self._check_outputs(tx))
@@ -304,20 +294,21 @@ class Processor:
         """Return the positions of those of the records that are already processed."""
         done, last = self._options.done, {}
         keys = {slot: _SLOT.pack(slot) for slot in dict.fromkeys([r.slot for r in records])}
-        await tx._prepare(done, [SINGLE_RECORDS_KEY, STREAMS_KEY, *keys.values()])
-        has_singles = await tx.get(done, SINGLE_RECORDS_KEY) is not None
-        if (cached := self._log.row_cache.cached(done.name, done._on_lost)) is not None:
-            cached.has_few_keys = not has_singles
+        wanted = [SINGLE_RECORDS_KEY, STREAMS_KEY, *keys.values()]
+        singles, _, *values = await tx.get_many(done, wanted)
+        savepoint = tx._savepoint()
         streams = await self._switch_streams(tx)
-        for slot, key in keys.items():
-            if (value := await tx.get(done, key)) is not None:
+        if tx._savepoint() != savepoint:
+            values = await tx.get_many(done, keys.values())
+        for slot, value in zip(keys, values, strict=True):
+            if value is not None:
                 last[slot] = Position(*_POSITION.unpack(value))
         found = {r.position for r in records if r.slot in last and r.position <= last[r.slot]}
         if streams.earlier:
             found |= {r.position for r in records if streams.covers(r.stream, r.slot, r.position)}
-        if has_singles:
-            singles = {single_record_key(r.position): r.position for r in records}
-            found |= {at for key, at in singles.items() if await tx.get(done, key) is not None}
+        if singles is not None:
+            marks = await tx.get_many(done, [single_record_key(r.position) for r in records])
+            found |= {r.position for r, row in zip(records, marks, strict=True) if row is not None}
         return found
 
     async def _switch_streams(self, tx: Transaction) -> DoneStreams:
@@ -332,9 +323,8 @@ class Processor:
         if old.streams == frozenset(options.streams):
             return old
         keys, rows = list(map(_SLOT.pack, range(GROUP_SLOTS))), {}
-        await tx._prepare(done, keys)
-        for key in keys:
-            if (value := await tx.get(done, key)) is not None:
+        for key, value in zip(keys, await tx.get_many(done, keys), strict=True):
+            if value is not None:
                 rows[key] = value
                 tx.delete(done, key)
         new = old.switched(options.streams, decode_done_rows(rows)[0])

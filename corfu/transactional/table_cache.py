@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from corfu.errors import TrimmedError, UnavailableError
@@ -13,6 +13,7 @@ from corfu.messages import DONE_PREFIX, GuardedInfo, is_droppable
 from corfu.places import OnLost
 from corfu.runtime.event_loop import shared_task, wait_until_done
 from corfu.scans.scanner import Scanner
+from corfu.transactional.change_feed import ChangeFeed
 from corfu.transactional.row_cache import RowCache
 from corfu.transactional.table_follower import TableFollower
 from corfu.transactional.table_reader import Rows, TableSource
@@ -71,6 +72,8 @@ class TableCache:
         self._followers: dict[str, TableFollower] = {}
         self.row_cache = RowCache(scanner, self._followers)
         self._tables: dict[str, _TableState] = {}
+        self.feeds: dict[GuardedInfo, ChangeFeed] = {}
+        """The feed that the next watcher of each table joins."""
 
     def follower(self, name: str) -> TableFollower:
         """Return a table's follower. A program's table has its own, so it waits for no other."""
@@ -94,18 +97,20 @@ class TableCache:
         is_trimmed = is_loaded and backend.guarded[name].start < backend.known.trim_mark
         return is_trimmed or self._state(name).has_stale_reads
 
-    async def get(self, name: str, on_lost: OnLost, key: bytes, deadline: float) -> bytes | None:
-        """Return a row's present value, or None."""
+    async def get(
+        self, name: str, on_lost: OnLost, keys: Collection[bytes], deadline: float
+    ) -> Mapping[bytes, bytes | None]:
+        """Return a mapping with the present rows of distinct keys. See `TableFollower.read`."""
         if not self.is_followed(name):
             try:
-                value = await self.row_cache.get(name, on_lost, key, deadline)
+                values = await self.row_cache.get(name, on_lost, keys, deadline)
             except TrimmedError:
                 if not self.is_followed(name):
                     raise
             else:
                 self._state(name).is_missing = name not in self._log.backend.guarded
-                return value
-        return (await self.read(name, on_lost, deadline)).get(key)
+                return values
+        return await self.read(name, on_lost, deadline)
 
     async def read(self, name: str, on_lost: OnLost, deadline: float) -> Rows:
         """Return a table's present rows. See `TableFollower.read`."""
@@ -116,26 +121,26 @@ class TableCache:
         return rows
 
     async def read_stale(
-        self, name: str, on_lost: OnLost, key: bytes | None, deadline: float
+        self, name: str, on_lost: OnLost, keys: Collection[bytes] | None, deadline: float
     ) -> tuple[Rows, OwnWrites]:
         """Return a table's last known rows, and the writes of this client that they lack.
 
-        With a key, the rows may lack all other keys.
+        With `keys`, the rows may lack all other keys.
         """
         log, state = self._log, self._state(name)
         if not state.has_stale_reads:
             self._begin_stale_reads(name, on_lost, state)
         until = min(deadline, log.now() + _REFRESH_S)
-        while self._known_rows(name, on_lost, key) is not None and not self._is_fresh(name, state):
+        while self._known_rows(name, on_lost, keys) is not None and not self._is_fresh(name, state):
             refresh = self._start_refresh(name, on_lost, state)
             left_s = min(until, state.wait_until) - log.now()
             if left_s <= 0 or not await wait_until_done(refresh, left_s):
                 break
             refresh.result()
             state = self._state(name)
-        if key is not None and name not in self.follower(name).rows:
-            await self._refresh_cached_row(name, on_lost, key, deadline)
-        if (rows := self._known_rows(name, on_lost, key)) is None:
+        if keys is not None and name not in self.follower(name).rows:
+            await self._refresh_cached_rows(name, on_lost, keys, deadline)
+        if (rows := self._known_rows(name, on_lost, keys)) is None:
             return await self.read(name, on_lost, deadline), {}
         self._forget_applied(name, state := self._state(name))
         if name not in self.follower(name).rows and self.row_cache.cached(name, on_lost):
@@ -143,16 +148,16 @@ class TableCache:
             return rows, {}
         return rows, state.own_writes
 
-    async def _refresh_cached_row(
-        self, name: str, on_lost: OnLost, key: bytes, deadline: float
+    async def _refresh_cached_rows(
+        self, name: str, on_lost: OnLost, keys: Collection[bytes], deadline: float
     ) -> None:
-        """Update a cached row while its table loads, which takes long even without an outage."""
+        """Update cached rows while their table loads, which takes long even without an outage."""
         state, has_leader = self._state(name), self.follower(name).offset > 0
-        is_cached = not state.is_missing and self._known_rows(name, on_lost, key) is not None
+        is_cached = not state.is_missing and self._known_rows(name, on_lost, keys) is not None
         if is_cached and has_leader and not state.has_lookup_failed:
             until = min(deadline, self._log.now() + _REFRESH_S)
             try:
-                await self.row_cache.get(name, on_lost, key, until)
+                await self.row_cache.get(name, on_lost, keys, until)
             except UnavailableError:
                 state.has_lookup_failed = True
 
@@ -212,7 +217,9 @@ class TableCache:
     def _state(self, name: str) -> _TableState:
         return self._tables.get(name) or self._tables.setdefault(name, _TableState())
 
-    def _known_rows(self, name: str, on_lost: OnLost, key: bytes | None) -> Rows | None:
+    def _known_rows(
+        self, name: str, on_lost: OnLost, keys: Collection[bytes] | None
+    ) -> Rows | None:
         follower, state = self.follower(name), self._state(name)
         stream = self._log.backend.guarded.get(name)
         if stream is not None and follower.has((TableSource(stream, on_lost),)):
@@ -220,7 +227,7 @@ class TableCache:
             return follower.rows[name] if follower.offset >= state.written_until else None
         if (cached := self.row_cache.cached(name, on_lost)) is not None:
             # A follower that has discarded its rows may have returned newer ones than these.
-            return None if name in follower.was_loaded else cached.rows.last_known(key)
+            return None if name in follower.was_loaded else cached.rows.last_known(keys)
         return {} if state.is_missing and name not in follower.rows else None
 
     def _is_fresh(self, name: str, state: _TableState) -> bool:

@@ -27,6 +27,7 @@ from corfu.places import OnLost
 from corfu.runtime.event_loop import shared_task, wait_until_done
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import StreamRecord
+from corfu.transactional.sorted_rows import SortedRows
 from corfu.transactional.table_loader import CheckpointState, TableLoad, load_table
 from corfu.transactional.table_reader import (
     GAP_ERRORS,
@@ -34,7 +35,6 @@ from corfu.transactional.table_reader import (
     Rows,
     TableReader,
     TableSource,
-    apply_record,
     explain_loss,
     find_table,
     snapshot_end,
@@ -73,7 +73,7 @@ class TableFollower:
     """
 
     def __init__(self, scanner: Scanner) -> None:
-        self.rows: dict[str, Rows] = {}
+        self.rows: dict[str, SortedRows] = {}
         self.checkpoints: dict[str, CheckpointState] = {}
         self.was_loaded: set[str] = set()
         self.offset = Offset(0)
@@ -317,7 +317,7 @@ class TableFollower:
         for record in records:
             # The table may have been dropped during this step.
             if (rows := self.rows.get(record.stream)) is not None:
-                apply_record(rows, record)
+                rows.apply(record)
                 changed.setdefault(record.stream, set()).add(record.key)
                 if record.stream in self.checkpoints:
                     self.checkpoints[record.stream].apply((record,))

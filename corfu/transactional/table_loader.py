@@ -21,8 +21,8 @@ from corfu.runtime.loggers import LOG
 from corfu.scans.last_record import LastRecordQuery, LastRecordSearch
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import StreamRecord
+from corfu.transactional.sorted_rows import SortedRows
 from corfu.transactional.table_reader import (
-    Rows,
     TableReader,
     TableSource,
     apply_records,
@@ -108,7 +108,7 @@ class TableLoad:
         self.reader = TableReader(
             scanner, (table.stream,), start, tombstones, table.on_lost, waits_for_files=False
         )
-        self.rows: Rows = {}
+        self.rows = SortedRows()
         self.has_drop_marker = pointer is not None and pointer.has_drop_marker
         state = CheckpointState(has_drop_marker=self.has_drop_marker)
         self.checkpoints = state if _has_checkpoints(table.stream) else None

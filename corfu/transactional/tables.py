@@ -4,13 +4,12 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing, closing, suppress
 from functools import partial
-from typing import NamedTuple, TypeVar, overload
+from typing import Any, Literal, NamedTuple, TypeVar, overload
 
-from corfu.api.backend import TailAtCall, TombstoneCheck
+from corfu.api.backend import TailAtCall
 from corfu.api.internals import LogInternals
 from corfu.api.policy_arguments import Duration, checked_policy
 from corfu.errors import (
@@ -26,16 +25,16 @@ from corfu.formats.labels import NewRecord, new_record
 from corfu.messages import MIRROR_REGISTRY, GuardedInfo, GuardedKind, is_droppable
 from corfu.places import OnLost, checked_timeout
 from corfu.refusals import MirrorCopyError, NameTakenError
-from corfu.runtime.event_loop import cancel_and_wait, wait_until_done
 from corfu.scans.iterators import ResumableIterator
 from corfu.stream_records import StreamRecord
 from corfu.streams import Stream, checked_bytes
+from corfu.transactional.change_feed import Watch
 from corfu.transactional.contention import TransactionLock
 from corfu.transactional.guarded import check_one_append, open_guarded
+from corfu.transactional.sorted_rows import with_prefix
 from corfu.transactional.table_reader import (
     GAP_ERRORS,
     Rows,
-    TableReader,
     TableSource,
     apply_records,
     find_table,
@@ -43,9 +42,6 @@ from corfu.transactional.table_reader import (
 from corfu.types import Offset, Position
 
 T = TypeVar("T")
-
-_DROP_POLL_S = 0.5
-"""After a drop marker, an idle watcher asks this often whether its table still exists."""
 
 
 class Change(NamedTuple):
@@ -60,9 +56,9 @@ class Table:
 
     A table is a guarded stream that keeps the last record of each key. The first write creates it,
     and so do `watch` and a transaction's reads.
-    `get` reads one row, while `items`, `watch` and stale reads load all rows into memory. Keys and
-    values are bytes; a str is encoded as UTF-8. Use `Log.transact` to change several rows at once,
-    or depending on their values.
+    `get` and `get_many` read only their rows, while `items`, `watch` and stale reads load all rows
+    into memory. Keys and values are bytes; a str is encoded as UTF-8. Use `Log.transact` to change
+    several rows at once, or depending on their values.
 
     Besides the errors of `Log`, a read raises TrimmedError or LostError if the table may lack rows.
     """
@@ -125,13 +121,49 @@ class Table:
         request. While the cluster is unreachable, it then returns the last known value. Only the
         reads that discover the outage wait, for at most a quarter of a second.
         """
-        own, cache, deadline = checked_key(key), self._log.table_cache, self._log.deadline(timeout)
-        if stale:
-            rows, written = await cache.read_stale(self._name, self._on_lost, own, deadline)
-            value = written[own][1] if own in written else rows.get(own)
-        else:
-            value = await cache.get(self._name, self._on_lost, own, deadline)
+        own = checked_key(key)
+        value = (await self._read((own,), stale, timeout)).get(own)
         return default if value is None else value
+
+    @overload
+    async def get_many(
+        self, keys: Iterable[bytes | str], *, stale: bool = ..., timeout: float | None = ...
+    ) -> list[bytes | None]: ...
+
+    @overload
+    async def get_many(
+        self,
+        keys: Iterable[bytes | str],
+        default: T,
+        *,
+        stale: bool = ...,
+        timeout: float | None = ...,
+    ) -> list[bytes | T]: ...
+
+    async def get_many(
+        self,
+        keys: Iterable[bytes | str],
+        default: Any = None,
+        *,
+        stale: bool = False,
+        timeout: float | None = None,
+    ) -> list[Any]:
+        """Return the value of each key, or `default`, in the order of `keys`.
+
+        The values are those of one moment, and the rows are looked up together. See `get`.
+        """
+        wanted = checked_keys(keys)
+        rows = await self._read(dict.fromkeys(wanted), stale, timeout)
+        return [default if (value := rows.get(key)) is None else value for key in wanted]
+
+    async def _read(
+        self, keys: Collection[bytes], stale: bool, timeout: float | None
+    ) -> Mapping[bytes, bytes | None]:
+        cache, deadline = self._log.table_cache, self._log.deadline(timeout)
+        if not stale:
+            return await cache.get(self._name, self._on_lost, keys, deadline)
+        rows, written = await cache.read_stale(self._name, self._on_lost, keys, deadline)
+        return {key: written[key][1] if key in written else rows.get(key) for key in keys}
 
     async def items(
         self, prefix: bytes | str = b"", *, stale: bool = False, timeout: float | None = None
@@ -174,44 +206,74 @@ class Table:
         return until
 
     async def retain(
-        self, *, max_compaction_lag: Duration | None = None, timeout: float | None = None
+        self,
+        *,
+        time: Duration | None = None,
+        max_compaction_lag: Duration | None = None,
+        timeout: float | None = None,
     ) -> None:
-        """Set how long the archive may keep replaced and deleted values. Rows are never affected.
+        """Replace how long the table keeps its rows, and their replaced and deleted values.
 
         In a cluster, this needs an admin key and an archiver. It creates the table if
-        necessary.
+        necessary, unless the call is refused.
 
         Args:
+            time: Delete each row that has not been written for this long, in seconds or as a
+                timedelta. That is an ordinary deletion, and reads return the row until it happens.
+                With None, rows never expire.
             max_compaction_lag: Start a compaction at the latest this long after a row was changed,
                 in seconds or as a timedelta. With None, it waits until the table's records have
                 doubled in size.
             timeout: The timeout in seconds.
 
         Raises:
-            UsageError: The lag is invalid, the archive is off, or a stream has the table's name.
+            UsageError: A duration is invalid, the archive is off, or a stream has the table's name.
         """
         deadline = self._log.deadline(timeout)
         policy = checked_policy(
-            None, None, None, forever=False, compact=True, max_compaction_lag=max_compaction_lag
-        )
+            time, None, None, forever=False, compact=True, max_compaction_lag=max_compaction_lag
+        ).for_table()
+        await self._log.backend.check_policy(policy, deadline)
         await self._open_current(deadline)
         await self._log.backend.set_policy(self._name, policy, deadline)
 
+    @overload
     def watch(
-        self, prefix: bytes | str = b"", *, idle_timeout: float | None = None
-    ) -> AsyncGenerator[Change, None]:
+        self,
+        prefix: bytes | str = ...,
+        *,
+        idle_timeout: float | None = ...,
+        mark_loaded: Literal[False] = ...,
+    ) -> AsyncGenerator[Change, None]: ...
+
+    @overload
+    def watch(
+        self, prefix: bytes | str = ..., *, idle_timeout: float | None = ..., mark_loaded: bool
+    ) -> AsyncGenerator[Change | None, None]: ...
+
+    def watch(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        idle_timeout: float | None = None,
+        mark_loaded: bool = False,
+    ) -> AsyncGenerator[Change | None, None]:
         """Iterate over the present rows, and then over their changes, waiting for new ones.
 
         It yields every change that begins after this call has returned, but a reader that is far
         behind may get only the last of a key's changes. It creates the table if necessary. See
         `Log.follow` for changes just before the call, `idle_timeout` and cancelled waits.
 
+        With `mark_loaded`, it yields None once, after the present rows. The changes up to then add
+        up to the rows of one moment after the call.
+
         It yields only keys that begin with `prefix`. If the table is dropped, it yields the
         deletion of each row, and then raises TableDroppedError.
         """
         self._log.check()
         idle_s = checked_timeout(idle_timeout, name="idle_timeout")
-        changes = self._changes(checked_prefix(prefix), self._log.scanner.tail_at_call())
+        tail_at_call = self._log.scanner.tail_at_call()
+        changes = self._changes(checked_prefix(prefix), tail_at_call, mark_loaded=mark_loaded)
         return ResumableIterator(changes, idle_s)
 
     def _record(self, key: bytes, value: bytes | None) -> NewRecord:
@@ -261,53 +323,43 @@ class Table:
             open_table = self._open_current
 
     async def _changes(
-        self, prefix: bytes, tail_at_call: TailAtCall
-    ) -> AsyncGenerator[list[Change], None]:
+        self, prefix: bytes, tail_at_call: TailAtCall, *, mark_loaded: bool
+    ) -> AsyncGenerator[Sequence[Change | None], None]:
         log, follower = self._log, self._log.table_cache.follower(self._name)
         is_known = self._name in log.backend.guarded
         table = await log.ask_until_available(self._open_current, log.timeout_s, waits=is_known)
         seen: Rows = {}
         first: Offset | None = await tail_at_call()
-        while True:
-            catch_up = partial(self._catch_up, table)
-            if not await log.ask_until_available(catch_up, log.timeout_s, waits=True):
-                break
-            start, rows = follower.offset, _with_prefix(follower.rows[self._name], prefix)
-            is_marked = follower.may_be_dropped(self._name)
-            if first is not None and first < start:
+        catch_up = partial(self._catch_up, table)
+        while await log.ask_until_available(catch_up, log.timeout_s, waits=True):
+            start, rows = follower.offset, with_prefix(follower.rows[self._name], prefix)
+            watch = Watch(log.scanner, table.stream, prefix, log.table_cache.feeds)
+            is_marked, changes = follower.may_be_dropped(self._name), list[Change | None]()
+            if first is not None:
                 # The rows are newer than the call. Those that have changed since follow as changes.
-                read_keys = partial(self._changed_keys, table.stream, first, start)
+                since: list[StreamRecord] = []
                 with suppress(*GAP_ERRORS):
-                    for key in await log.ask_until_available(read_keys, log.timeout_s, waits=True):
-                        rows.pop(key, None)
-                    start = first
-            first = None
-            changes = [Change(key, None) for key in seen if key not in rows]
+                    since = [each async for some in watch.between(first, start) for each in some]
+                changed = {each.key for each in since}
+                seen = {key: value for key, value in rows.items() if key not in changed}
+                changes += [*map(Change._make, seen.items()), *_changes_of(since)]
+                apply_records(seen, since)
+            changes += [Change(key, None) for key in seen if key not in rows]
             changes += [Change(*row) for row in rows.items() if seen.get(row[0]) != row[1]]
-            seen = rows
+            if mark_loaded and first is not None:
+                changes.append(None)
+            seen, first = rows, None
             if changes:
                 yield changes
-            reader = TableReader(
-                log.scanner, (table.stream,), start, TombstoneCheck.ALL, may_share=True
-            )
-            batches = _until_dropped(log, table.stream, reader, is_marked=is_marked)
             # Rule `dropped-tombstone-is-loud`: after a gap, the difference is yielded.
             with suppress(*GAP_ERRORS):
-                async with aclosing(batches):
+                async with aclosing(watch.follow(start, is_marked=is_marked)) as batches:
                     async for records in batches:
-                        if own := [e for e in records if (e.key or b"").startswith(prefix)]:
-                            apply_records(seen, own)
-                            yield [Change(each.key or b"", each.data) for each in own]
+                        apply_records(seen, records)
+                        yield _changes_of(records)
         if seen:
             yield [Change(key, None) for key in seen]
         raise TableDroppedError(f"the table {self._name} was dropped")
-
-    async def _changed_keys(
-        self, table: GuardedInfo, start: Offset, end: Offset, _deadline: float
-    ) -> set[bytes]:
-        reader = TableReader(self._log.scanner, (table,), start, TombstoneCheck.NONE)
-        async with aclosing(reader.batches(end)) as batches:
-            return {each.key or b"" async for records in batches for each in records}
 
     async def _catch_up(self, table: TableSource, deadline: float) -> bool:
         """Bring the table's rows up to date. Return False if it was dropped."""
@@ -317,38 +369,8 @@ class Table:
         return False
 
 
-async def _until_dropped(
-    log: LogInternals, table: GuardedInfo, reader: TableReader, *, is_marked: bool
-) -> AsyncGenerator[list[StreamRecord], None]:
-    """Yield a table's records without its drop markers, until the table is dropped."""
-
-    async def exists() -> bool:
-        refresh = partial(log.backend.refresh_guarded, (table.name,))
-        await log.ask_until_available(refresh, log.timeout_s, waits=True)
-        return log.backend.guarded.get(table.name) == table
-
-    async def next_while_existing() -> list[StreamRecord] | None:
-        task = asyncio.ensure_future(anext(batches))
-        try:
-            await wait_until_done(task, _DROP_POLL_S)
-            while await exists():
-                if await wait_until_done(task, _DROP_POLL_S):
-                    return task.result()
-            return None
-        finally:
-            await cancel_and_wait(task)
-
-    async with aclosing(reader.batches(None)) as batches:
-        while True:
-            start = reader.offset
-            if (records := await (next_while_existing() if is_marked else anext(batches))) is None:
-                return
-            rows = [e for e in records if e.data is not None or e.key != DROP_MARKER_KEY]
-            is_marked |= len(rows) < len(records)
-            yield rows
-            # The archive deletes the marker of a dropped table.
-            if start < log.backend.archived_until and not await exists():
-                return
+def _changes_of(records: Iterable[StreamRecord]) -> list[Change]:
+    return [Change(each.key or b"", each.data) for each in records]
 
 
 def read_rows(log: LogInternals, name: str, on_lost: OnLost, deadline: float) -> Awaitable[Rows]:
@@ -360,17 +382,13 @@ def sorted_rows(
     rows: Rows, writes: Mapping[bytes, bytes | None], prefix: bytes
 ) -> list[tuple[bytes, bytes]]:
     """Return the rows whose keys begin with a prefix, after some writes, sorted by key."""
-    found = _with_prefix(rows, prefix)
+    found = with_prefix(rows, prefix)
     for key, value in writes.items():
         if value is None:
             found.pop(key, None)
         elif key.startswith(prefix):
             found[key] = value
     return sorted(found.items())
-
-
-def _with_prefix(rows: Rows, prefix: bytes) -> Rows:
-    return {k: v for k, v in rows.items() if k.startswith(prefix)} if prefix else dict(rows)
 
 
 def checked_prefix(prefix: bytes | str) -> bytes:
@@ -385,12 +403,21 @@ def checked_key(key: bytes | str) -> bytes:
     return _row_bytes(key, "the key of a row")
 
 
+def checked_keys(keys: Iterable[bytes | str]) -> list[bytes]:
+    """Return the keys of some rows as bytes. Raises UsageError."""
+    if isinstance(keys, bytes | str | bytearray | memoryview) or not isinstance(keys, Iterable):
+        raise UsageError(f"keys must be a list of keys, not {type(keys).__name__}")
+    return list(map(checked_key, keys))
+
+
 def checked_value(value: bytes | str) -> bytes:
     """Return a row's value as bytes. Raises UsageError."""
     return _row_bytes(value, "the value of a row", ": use delete to remove a row")
 
 
 def _row_bytes(given: bytes | str | None, what: str, advice_for_none: str = "") -> bytes:
+    if type(given) is bytes:
+        return given
     if given is None:
         raise UsageError(f"{what} must be bytes or str, not None{advice_for_none}")
     if not isinstance(given, bytes | str | bytearray | memoryview):

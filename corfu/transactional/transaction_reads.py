@@ -8,17 +8,28 @@ no earlier read has changed (rule `one-snapshot`).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping
-from typing import NamedTuple
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import filterfalse, islice
 
 from corfu.api.backend import RowMarks
 from corfu.api.internals import LogInternals
-from corfu.errors import ChangedError, TableDroppedError, TrimmedError, UsageError
+from corfu.errors import (
+    ChangedError,
+    ConflictError,
+    LostError,
+    MissingCodecError,
+    TableDroppedError,
+    TrimmedError,
+    UsageError,
+)
 from corfu.formats.conditions import ReadKeys
 from corfu.places import OnLost
 from corfu.stream_records import StreamRecord
 from corfu.transactional.histories import HistoryQuery, OpenedStream
-from corfu.transactional.row_cache import CachedTable
+from corfu.transactional.row_cache import CachedTable, Values
+from corfu.transactional.sorted_rows import with_prefix
 from corfu.transactional.stream_conditions import check_streams
 from corfu.transactional.table_follower import ReadSet, TableFollower
 from corfu.transactional.table_reader import Rows, TableSource
@@ -30,32 +41,41 @@ CHANGED = "another writer has changed what this transaction has read"
 UNCONTENDED_COMMITS_MIN, UNCONFIRMED_S_MAX = 16, 0.25
 """After this many commits, cached rows and the known tail are used until they are this old."""
 
+_FEW_ROWS = 16
+"""Fewer rows than this are read without a scan, and predict the keys of the next transaction."""
 
-class ScanPolicy(NamedTuple):
-    """From how many rows of a table a scan may replace lookups. See `RowCache.read`."""
+_SCAN_WAITS_MIN = 4
+"""Reads of single rows scan the table's new records at this wait, and after twice as many."""
 
-    rows_min: int
-    factor: int
-
-
-TRANSACTION_SCANS, BATCH_SCANS = ScanPolicy(16, 4), ScanPolicy(4, 32)
-"""More batches follow a batch of `process`, so a scan is more likely to be worth its time."""
+_RECORDS_PER_GET, _RECORDS_PER_BULK_ROW = 128, 8
+"""Scanning this many records takes as long as the lookup of a row alone, and among many."""
 
 
-class _SingleRows(NamedTuple):
-    """A table, and the values of its rows that were read."""
+@dataclass(slots=True)
+class _SingleRows:
+    """A table, and the values of its rows that were read.
+
+    Attributes:
+        waits: The number of reads of one row that needed a request.
+        bulk_rows: The number of rows that were read together with others.
+        prefetched: The `likely_keys` that were prefetched.
+    """
 
     table: CachedTable
-    values: dict[bytes, bytes | None]
+    values: Values = field(default_factory=dict)
+    waits: int = 0
+    bulk_rows: int = 0
+    prefetched: set[bytes] = field(default_factory=set)
 
 
 class TransactionReads:
     """What an attempt has read, and the snapshot in which all of that is valid."""
 
-    def __init__(self, log: LogInternals, scans: ScanPolicy) -> None:
-        self.scans = scans
+    def __init__(self, log: LogInternals) -> None:
         self.likely_keys: Collection[bytes] = ()
-        """Keys that are validated together, if the first read of a table is for one of them."""
+        """Distinct keys in the order of their likely reads. A read of one prefetches others."""
+        self.is_main_writer = False
+        """Whether other clients are likely to write less to the tables than this one."""
         self.is_optimistic = False
         """Whether the caller ends the attempt with a commit of writes, or else with `confirm`."""
         self.is_unconfirmed = False
@@ -93,10 +113,8 @@ class TransactionReads:
         single = sum(len(each.values) for each in self._single.values())
         return followed + single + len(self._histories)
 
-    def scanned_tables(self, since: float, rows_min: int) -> list[CachedTable]:
-        """Return the tables of which many rows were read, and that were scanned since a time."""
-        tables = (table for table, values in self._single.values() if len(values) >= rows_min)
-        return [table for table in tables if table.scan_active_at >= since]
+    def _single_rows(self) -> list[tuple[CachedTable, Values]]:
+        return [(each.table, each.values) for each in self._single.values()]
 
     def by_stream(self) -> dict[StreamId, ReadKeys]:
         """Return what was read, for a `Condition`."""
@@ -106,13 +124,13 @@ class TransactionReads:
             for sources in self._followed.values()
             for name, source in sources.items()
         }
-        for table, values in self._single.values():
+        for table, values in self._single_rows():
             if values and (others := found.get(table.stream.id, ())) is not None:
                 found[table.stream.id] = {*others, *values} if others else values
         return found | {stream.id: keys for stream, keys in self.streams.items()}
 
     def cached(self, table: Table, key: bytes) -> Mapping[bytes, bytes | None] | None:
-        """Like `read_row`, but return None if the read must wait."""
+        """Like `read_rows` for one key, but return None if the read must wait."""
         if self._lock.locked() or self._followed_reads.has_changed:
             return None
         if self._snapshot is None and self.is_optimistic:
@@ -139,7 +157,7 @@ class TransactionReads:
             and (row := cached.rows.get(key)) is not None
         ):
             self._snapshot, self.is_unconfirmed = Offset(row.until), True
-            self._single[name, table._on_lost] = _SingleRows(cached, {})
+            self._single[name, table._on_lost] = _SingleRows(cached)
             self._uncontended = cached
 
     async def confirm(self, deadline: float) -> None:
@@ -153,7 +171,7 @@ class TransactionReads:
         if not self._single:
             await self._advance_to_tail(deadline)
             return
-        ((table, values),) = self._single.values()
+        ((table, values),) = self._single_rows()
         highest_id = self._log.row_cache.highest_id
         marks = await self._log.row_cache.validate(table, values, deadline)
         self._snapshot = await self.check_log(Offset(0), marks.tail, deadline)
@@ -177,65 +195,99 @@ class TransactionReads:
                 return follower.rows[table._name]
         return None
 
-    async def read_row(
-        self, table: Table, key: bytes, deadline: float
+    async def read_rows(
+        self, table: Table, keys: Sequence[bytes], deadline: float
     ) -> Mapping[bytes, bytes | None]:
-        """Return a mapping that has a row's value, unless it is missing. Raises ChangedError."""
+        """Return a mapping that has the existing rows of distinct keys. Raises ChangedError."""
         is_followed, name = self._log.table_cache.is_followed, table._name
         async with self._lock:
             await self._confirm(deadline)
             if not (name in self._followed_reads.keys or is_followed(name)):
                 try:
-                    return await self._read_single(table, key, deadline)
+                    return await self._read_by_key(table, keys, deadline)
                 except TrimmedError:
                     if not is_followed(name):
                         raise
-            return await self._read_followed(table, key, deadline)
+            return await self._read_followed(table, keys, deadline)
 
-    async def _read_single(
-        self, table: Table, key: bytes, deadline: float
-    ) -> Mapping[bytes, bytes | None]:
-        log, name = self._log, table._name
-        marks = None
-        if (name, table._on_lost) not in self._single:
-            marks = await self._add_table(table, self._expected_keys(table, key), deadline)
-        cached, values = self._single[name, table._on_lost]
+    async def _read_by_key(self, table: Table, keys: Sequence[bytes], deadline: float) -> Values:
+        cache, marks = self._log.row_cache, None
+        single = self._single.get((table._name, table._on_lost))
+        likely = self._likely_rows(table, keys, single)
+        known = cache.cached(table._name, table._on_lost)
+        # A short scan of the new records costs less than the write marks of all rows.
+        is_scanned = self.is_main_writer and known is not None and known.rows.is_complete
+        if single is None:
+            marked = likely if likely and not is_scanned else self._expected(table, keys)
+            marks = await self._add_table(table, marked, deadline)
+            single = self._single[table._name, table._on_lost]
+        cached = single.table
         assert self._snapshot is not None
-        if not (values or self._followed or self.streams) and len(self._single) == 1:
-            # Another task may have committed the row meanwhile.
-            self._snapshot = cached.rows.newest_snapshot(key, self._snapshot)
-            if (known := cached.rows.get(key)) is not None and known.until >= self._snapshot:
+        if not (single.values or self._followed or self.streams) and len(self._single) == 1:
+            # Another task may have committed a row meanwhile.
+            self._snapshot = cached.rows.newest_snapshot(keys, self._snapshot)
+            if cached.rows.valid_in(keys[:1], self._snapshot):
                 self._uncontended = cached
             else:
                 cached.uncontended_commits = 0
-        is_bulk = max(len(values), len(cached.last_keys)) >= self.scans.rows_min
-        factor = self.scans.factor if is_bulk else 0
-        row = await log.row_cache.read(cached, key, self._snapshot, deadline, marks, factor)
-        value = row.value
-        await self._advance(Offset(row.since), deadline)
-        values[key] = value
+        if likely:
+            single.prefetched.update(likely)
+            own_marks = None if is_scanned else marks
+            await self._prefetch(cached, likely, self._snapshot, own_marks, deadline)
+        elif len(keys) > 1:
+            single.bulk_rows += len(keys)
+            if not self._log.backend.has_write_marks:
+                await cache.scan_for(cached, keys, self._snapshot, _RECORDS_PER_BULK_ROW, deadline)
+        elif records := _count_wait(single):
+            await cache.scan_for(cached, keys, self._snapshot, records, deadline)
+        values, snapshot = await cache.read(cached, keys, self._snapshot, deadline, marks)
+        await self._advance(snapshot, deadline)
+        single.values.update(values)
         return values
 
-    async def read_table(self, table: Table, deadline: float) -> Rows:
-        """Return all rows of a table. Raises ChangedError."""
+    def _likely_rows(
+        self, table: Table, keys: Sequence[bytes], single: _SingleRows | None
+    ) -> Collection[bytes]:
+        """Return the keys to prefetch, if any. They begin with the only one of `keys`."""
+        cache, key = self._log.row_cache, keys[0]
+        if len(keys) > 1 or key not in self.likely_keys or (single and key in single.prefetched):
+            return ()
+        others: Iterable[bytes] = self.likely_keys
+        if single is not None:
+            others = filterfalse(single.prefetched.union(single.values).__contains__, others)
+        count = cache.prefetch_rows_max(cache.cached(table._name, table._on_lost))
+        return dict.fromkeys((key, *islice(others, count)))
+
+    async def _prefetch(
+        self,
+        table: CachedTable,
+        keys: Collection[bytes],
+        snapshot: Offset,
+        marks: RowMarks | None,
+        deadline: float,
+    ) -> None:
+        """Cache some rows. They do not count as read."""
+        cache, rows = self._log.row_cache, table.rows
+        # Otherwise the write marks validate the same rows as a scan would.
+        if rows.is_complete or not self._log.backend.has_write_marks:
+            await cache.scan_for(table, keys, snapshot, _RECORDS_PER_BULK_ROW, deadline)
+        if not rows.is_complete or rows.scanned_until < snapshot:
+            # The read of a row raises the error that affects it.
+            with suppress(TrimmedError, LostError, ConflictError, MissingCodecError):
+                await cache.read(table, keys, snapshot, deadline, marks)
+
+    async def read_prefix(self, table: Table, prefix: bytes, deadline: float) -> Rows:
+        """Return the rows with a prefix, and count the whole table as read. Raises ChangedError."""
         async with self._lock:
             await self._confirm(deadline)
-            return await self._read_followed(table, None, deadline)
+            return await self._read_followed(table, prefix, deadline)
 
-    async def prepare(self, table: Table, keys: Collection[bytes], deadline: float) -> None:
-        """Validate the cached rows of these keys in one request, because they are read next."""
-        async with self._lock:
-            await self._add_table(table, keys, deadline)
-
-    def _expected_keys(self, table: Table, key: bytes) -> Collection[bytes]:
-        """Return a key, and those that are likely to be read together with it."""
-        if key in self.likely_keys:
-            return dict.fromkeys((key, *self.likely_keys))
+    def _expected(self, table: Table, keys: Sequence[bytes]) -> Collection[bytes]:
+        """Return some keys, and then those that were last read together with the first."""
         cached = self._log.row_cache.cached(table._name, table._on_lost)
-        if cached is None or key not in (last := cached.last_keys):
-            return (key,)
-        is_short = len(last) < self.scans.rows_min
-        return dict.fromkeys((key, *last)) if is_short else (key,)
+        if cached is None or keys[0] not in cached.last_keys:
+            return keys
+        return dict.fromkeys((*keys, *cached.last_keys))
 
     async def _add_table(self, table: Table, keys: Collection[bytes], deadline: float) -> RowMarks:
         """Confirm that a table exists in the snapshot, which the first read chooses."""
@@ -250,10 +302,13 @@ class TransactionReads:
             # In the snapshot, the name may belong to a table that was dropped since.
             await self._revalidate(marks.tail, deadline)
             self._highest_id = highest_id
-        self._single.setdefault((name, table._on_lost), _SingleRows(cached, {}))
+        self._single.setdefault((name, table._on_lost), _SingleRows(cached))
         return marks
 
-    async def _read_followed(self, table: Table, key: bytes | None, deadline: float) -> Rows:
+    async def _read_followed(
+        self, table: Table, wanted: bytes | Sequence[bytes], deadline: float
+    ) -> Rows:
+        """Return the rows with a prefix, or those of some keys, from the table's follower."""
         name, reads = table._name, self._followed_reads
         follower = self._log.table_cache.follower(name)
         sources = self._followed.get(follower, {})
@@ -269,12 +324,12 @@ class TransactionReads:
         self._followed.setdefault(follower, sources)[name] = source
         follower.read_sets[reads] = None
         rows = follower.rows[name]
-        if key is None:
-            reads.keys[name], found = None, dict(rows)
+        if isinstance(wanted, bytes):
+            reads.keys[name], found = None, with_prefix(rows, wanted)
         else:
-            found = {key: rows[key]} if key in rows else {}
+            found = {key: rows[key] for key in wanted if key in rows}
             if (keys := reads.keys.setdefault(name, set())) is not None:
-                keys.add(key)
+                keys.update(wanted)
         await self._advance(follower.offset, deadline)
         return found
 
@@ -356,7 +411,7 @@ class TransactionReads:
 
     async def _revalidate(self, until: Offset, deadline: float) -> None:
         """Make `until` the snapshot, if the rows are unchanged and their tables still exist."""
-        for table, values in self._single.values():
+        for table, values in self._single_rows():
             await self._log.row_cache.validate(table, values, deadline)
         await self.check_log(Offset(0), until, deadline)
         self._snapshot = until
@@ -365,7 +420,7 @@ class TransactionReads:
         """See `CheckLog`. A follower has already checked everything below its offset."""
         self._check_followed()
         start = max(start, self._snapshot or start)
-        for table, values in self._single.values() if start < until else ():
+        for table, values in self._single_rows() if start < until else ():
             if await self._log.row_cache.has_changed(table, values, start, until, deadline):
                 raise ChangedError(CHANGED)
         if self.streams and start < until:
@@ -383,7 +438,7 @@ class TransactionReads:
     def check_unchanged(self) -> None:
         """Raise ChangedError if a read is already known to be out of date."""
         self._check_followed()
-        for table, values in self._single.values():
+        for table, values in self._single_rows():
             if self._log.backend.guarded.get(table.stream.name) != table.stream:
                 raise TableDroppedError(f"the table {table.stream.name} was dropped")
             if table.rows.has_newer(values, self._snapshot or 0):
@@ -409,9 +464,9 @@ class TransactionReads:
             # A shared lease's tail precedes the appends that were made during it.
             tail = max(tail, self._log.backend.known.tail)
         self._snapshot = max(earlier._snapshot, tail, self._log.tables.written_until)
-        for name, (table, _) in earlier._single.items():
-            if table is self._log.row_cache.cached(*name):
-                self._single[name] = _SingleRows(table, {})
+        for name, single in earlier._single.items():
+            if single.table is self._log.row_cache.cached(*name):
+                self._single[name] = _SingleRows(single.table)
 
     def end(self) -> None:
         """Stop tracking the reads. Any thread may call this."""
@@ -424,5 +479,18 @@ class TransactionReads:
             uncommitted.uncontended_commits = 0
         for follower in list(self._followed):
             follower.read_sets.pop(self._followed_reads, None)
-        for table, values in list(self._single.values()):
-            table.last_keys = list(values)[: TRANSACTION_SCANS.rows_min]
+        for single in list(self._single.values()):
+            count = len(single.values)
+            single.table.last_keys = list(single.values) if count < _FEW_ROWS else ()
+            single.table.last_gets = count - single.bulk_rows
+
+
+def _count_wait(single: _SingleRows) -> int:
+    """Count a read of one row that must wait, and return how many new records it may scan.
+
+    Many such reads would each need a request, while one scan validates all cached rows.
+    """
+    single.waits += 1
+    gets = max(len(single.values) - single.bulk_rows, single.table.last_gets)
+    is_due = single.waits >= _SCAN_WAITS_MIN and single.waits.bit_count() == 1
+    return _RECORDS_PER_GET * gets if is_due and gets >= _FEW_ROWS else 0

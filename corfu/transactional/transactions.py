@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from typing import Any, TypeVar, overload
@@ -33,16 +33,12 @@ from corfu.transactional.stream_conditions import check_ids, checked_condition, 
 from corfu.transactional.tables import (
     Table,
     checked_key,
+    checked_keys,
     checked_prefix,
     checked_value,
     sorted_rows,
 )
-from corfu.transactional.transaction_reads import (
-    CHANGED,
-    TRANSACTION_SCANS,
-    ScanPolicy,
-    TransactionReads,
-)
+from corfu.transactional.transaction_reads import CHANGED, TransactionReads
 from corfu.types import OFFSET_MAX, Offset, Position
 
 T = TypeVar("T")
@@ -65,18 +61,14 @@ class Transaction:
     """
 
     def __init__(
-        self,
-        log: LogInternals,
-        deadline: float | None,
-        lock: TransactionLock | None = None,
-        scans: ScanPolicy = TRANSACTION_SCANS,
+        self, log: LogInternals, deadline: float | None, lock: TransactionLock | None = None
     ) -> None:
         """Without a deadline, each read and the commit have the log's default timeout."""
         self._log = log
         self._fixed_deadline = deadline
         self._began_at = log.now()
         self._lock = lock
-        self._reads = TransactionReads(log, scans)
+        self._reads = TransactionReads(log)
         self._written_tables: dict[str, Table] = {}
         self._writes: dict[_RowName, bytes | None] = {}
         self._undo: list[tuple[_RowName, bool, bytes | None]] = []
@@ -113,14 +105,39 @@ class Transaction:
             value = self._writes[name, own]
         else:
             if (rows := self._reads.cached(table, own)) is None:
-                rows = await self._read(self._reads.read_row(table, own, self._deadline()))
+                rows = await self._read(self._reads.read_rows(table, (own,), self._deadline()))
             value = rows.get(own)
             if self._lock is not None and self._lock.is_held:
-                self._locked_reads += 1
-                if not self._locked_reads % _READS_PER_PAUSE:
-                    self._extend_lock(self._lock)
-                    await asyncio.sleep(0)
+                await self._count_locked_reads(self._lock, 1)
         return default if value is None else value
+
+    @overload
+    async def get_many(self, table: Table, keys: Iterable[bytes | str]) -> list[bytes | None]: ...
+
+    @overload
+    async def get_many(
+        self, table: Table, keys: Iterable[bytes | str], default: T
+    ) -> list[bytes | T]: ...
+
+    async def get_many(
+        self, table: Table, keys: Iterable[bytes | str], default: Any = None
+    ) -> list[Any]:
+        """Like `get` for each key, but look all rows up together. The values are in that order."""
+        name, wanted = self._checked(table), checked_keys(keys)
+        values: dict[bytes, bytes | None] = dict.fromkeys(wanted)
+        unknown = []
+        for key in values:
+            if (name, key) in self._writes:
+                values[key] = self._writes[name, key]
+            elif (rows := self._reads.cached(table, key)) is not None:
+                values[key] = rows.get(key)
+            else:
+                unknown.append(key)
+        if unknown:
+            values.update(await self._read(self._reads.read_rows(table, unknown, self._deadline())))
+        if self._lock is not None and self._lock.is_held:
+            await self._count_locked_reads(self._lock, len(values))
+        return [default if (value := values[key]) is None else value for key in wanted]
 
     async def items(self, table: Table, prefix: bytes | str = b"") -> list[tuple[bytes, bytes]]:
         """Return the rows whose keys begin with `prefix`, sorted by key.
@@ -128,7 +145,7 @@ class Transaction:
         The commit depends on no row of the whole table being added or changed.
         """
         name, start = self._checked(table), checked_prefix(prefix)
-        rows = await self._read(self._reads.read_table(table, self._deadline()))
+        rows = await self._read(self._reads.read_prefix(table, start, self._deadline()))
         writes = {key: value for (own, key), value in self._writes.items() if own == name}
         return sorted_rows(rows, writes, start)
 
@@ -246,6 +263,13 @@ class Transaction:
     def _deadline(self) -> float:
         return self._log.deadline(None) if self._fixed_deadline is None else self._fixed_deadline
 
+    async def _count_locked_reads(self, lock: TransactionLock, count: int) -> None:
+        self._locked_reads += count
+        if self._locked_reads >= _READS_PER_PAUSE:
+            self._locked_reads = 0
+            self._extend_lock(lock)
+            await asyncio.sleep(0)
+
     def _extend_lock(self, lock: TransactionLock) -> None:
         """Keep the lock during a long series of reads, unless they only repeat earlier ones."""
         if (rows := self._reads.row_count) != self._rows_at_extension:
@@ -273,13 +297,9 @@ class Transaction:
 
     # Internal methods, for the loops that run transactions.
 
-    async def _prepare(self, table: Table, keys: Collection[bytes]) -> None:
-        """See `TransactionReads.prepare`."""
-        await self._read(self._reads.prepare(table, keys, self._deadline()))
-
-    def _expect_keys(self, keys: Collection[bytes]) -> None:
+    def _expect_keys(self, keys: Collection[bytes], *, is_main_writer: bool) -> None:
         """See `TransactionReads.likely_keys`."""
-        self._reads.likely_keys = keys
+        self._reads.likely_keys, self._reads.is_main_writer = keys, is_main_writer
 
     async def _confirm(self) -> None:
         """See `TransactionReads.confirm`."""
@@ -420,7 +440,7 @@ class Transaction:
         """
         log, lock, deadline = self._log, self._lock, self._deadline()
         self._end()
-        tx = Transaction(log, self._fixed_deadline, lock, self._reads.scans)
+        tx = Transaction(log, self._fixed_deadline, lock)
         tx._must_wait_for_queue = self._must_wait_for_queue
         if lock is not None:
             await lock.before_retry(self._condition(Offset(0)), deadline)

@@ -17,8 +17,6 @@ from corfu.formats.conditions import Condition
 from corfu.formats.labels import NewRecord
 from corfu.runtime.event_loop import wait_until_done
 from corfu.transactional.contention import TransactionLock
-from corfu.transactional.row_cache import CachedTable
-from corfu.transactional.transaction_reads import BATCH_SCANS
 from corfu.transactional.transactions import Transaction
 
 T = TypeVar("T")
@@ -47,10 +45,7 @@ _TURNS_MIN, _TURNS_MAX = 4, 64
 """How many turns follow a conflict. The number grows until an attempt commits without a lock."""
 
 _POLL_S = 0.05
-"""How often a member that waits for its turn checks for an interruption, and reads new rows."""
-
-_CATCH_UP_ROWS_MIN = 200
-"""If a commit uses fewer rows of a table, reading them while waiting costs more than it saves."""
+"""How often a member that waits for its turn checks for an interruption."""
 
 
 class TurnPolicy:
@@ -61,10 +56,8 @@ class TurnPolicy:
         self._lock = TransactionLock(log.locks, is_batch=True)
         self._turns = self._turns_left = 0
         self._unlocked_share = _UNLOCKED_SHARE_MIN
-        self._began_at = self._turn_began_at = -math.inf
-        """When the present attempt began, and when the last wait for a lock ended."""
-        self._scanned: list[CachedTable] = []
-        """The tables whose rows the last turn had to scan, because others had changed them."""
+        self._began_at = -math.inf
+        """When the present attempt began."""
         self._pausable_appends: list[NewRecord] = []
         """The last commit's appends, if it has read streams: only then does a lock pause any."""
 
@@ -81,7 +74,7 @@ class TurnPolicy:
                 if not await self._wait(self._lock_first(lock.committed), is_interrupted):
                     return None
         self._began_at = log.now()
-        tx = Transaction(log, None, self._lock, BATCH_SCANS)
+        tx = Transaction(log, None, self._lock)
         if self._lock.is_held:
             self._lock.limit_hold()
             tx._must_wait_for_queue = not self._pausable_appends
@@ -125,7 +118,6 @@ class TurnPolicy:
         if lock.is_held and not was_locked and now - handled_at > handled_at - self._began_at:
             # After refusals, checking the log has taken longer than running with the lock would.
             self._begin_turns()
-        self._scanned = tx._reads.scanned_tables(self._turn_began_at, _CATCH_UP_ROWS_MIN)
         if not (lock.is_held or self._turns_left):
             self._turns, self._unlocked_share = 0, min(2 * self._unlocked_share, 1.0)
         left_s = (lock.turn_ends_at or now) - now
@@ -153,12 +145,8 @@ class TurnPolicy:
             while not await wait_until_done(task, _POLL_S):
                 if is_interrupted():
                     return None
-                # Otherwise each turn would begin by reading the turns of all other members.
-                for table in self._scanned:
-                    self._log.row_cache.catch_up(table)
         finally:
             if task.cancel():
                 self._lock.release()
         task.result()
-        self._turn_began_at = self._log.now()
         return task

@@ -1,6 +1,7 @@
 """Producer process: appends the events of its subset of the simulated shoppers."""
 
 import asyncio
+import logging
 from itertools import count
 
 from msgspec import DecodeError, json
@@ -26,6 +27,7 @@ def event_of(record: corfu.StreamRecord) -> Event | None:
     try:
         event = json.decode(record.data or b"", type=Event)
     except (DecodeError, UnicodeDecodeError):
+        logging.getLogger(record.stream).warning("record %s is not an event", record.position)
         return None
     return event if record.key == b"%d" % event.shopper else None
 

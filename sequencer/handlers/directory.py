@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 
 from corfu.cluster.features import ClusterFeature
+from corfu.formats.key_placement import placement_of
 from corfu.messages import (
     ARCHIVE_IS_OFF,
     COMMANDS_STREAM,
@@ -16,6 +17,7 @@ from corfu.messages import (
     SHAPES_PER_COMMAND_MAX,
     CellsAre,
     CreateKey,
+    CreateWithNativeHash,
     EnableFeatures,
     FindLogins,
     FindStreams,
@@ -44,6 +46,8 @@ from corfu.sequencer.state.gateways import (
     OLD_FIRST_GATEWAY,
     ChangeCell,
     ChangeShapes,
+    CreateMurmur2Streams,
+    admits_murmur2_streams,
     cell_of,
     is_old_first_pointer,
     reshaped,
@@ -70,6 +74,7 @@ class DirectoryHandler:
         self.requests: dict[type[Message], RequestHandler] = {
             EnableFeatures: features.upgrade,
             FindStreams: self._on_find_streams,
+            CreateWithNativeHash: self._on_create_with_native_hash,
             ListStreams: self._on_list_streams,
             EnableGateways: self._on_shape_streams,
             ShapeStreams: self._on_shape_streams,
@@ -91,7 +96,11 @@ class DirectoryHandler:
 
     # Streams.
 
-    async def _on_find_streams(self, message: FindStreams) -> Message:
+    async def _on_create_with_native_hash(self, message: CreateWithNativeHash) -> Message:
+        find = FindStreams(message.request, (message.name,), create=True)
+        return await self._on_find_streams(find, murmur2=False)
+
+    async def _on_find_streams(self, message: FindStreams, *, murmur2: bool = True) -> Message:
         names, directory = message.names, self._core.directory
         check_count(names, NAMES_PER_MESSAGE_MAX, "names")
         if problem := directory.names_problem(names):
@@ -112,6 +121,8 @@ class DirectoryHandler:
         elif new:
             start = self._core.new_stream_start()
             command = CreateStreamsAt(new, start) if start else CreateStreams(new)
+            if murmur2 and admits_murmur2_streams(directory):
+                command = CreateMurmur2Streams(new, start)
             if not (await self._leader.propose(command)).accepted and directory.has_removal:
                 # The directory is full. Report only the streams that the sender may append to.
                 reported = filter(self._core.directory.is_permanent, reported)
@@ -162,13 +173,20 @@ class DirectoryHandler:
     async def _on_look_up_shapes(self, message: LookUpShapes) -> Message:
         check_count(message.names, NAMES_PER_MESSAGE_MAX, "names")
         await self._leader.confirm()
-        return self._shapes(message, message.names)
+        return self._shapes(message, message.names, wants_placements=message.wants_placements)
 
-    def _shapes(self, message: Message, names: Sequence[str]) -> ShapesAre:
-        directory = self._core.directory
-        shapes = tuple(ShapedStream(n, shape) for n in names if (shape := shape_of(directory, n)))
+    def _shapes(
+        self, message: Message, names: Sequence[str], *, wants_placements: bool = False
+    ) -> ShapesAre:
+        directory, shapes = self._core.directory, []
         streams = self._named((*names, COMMANDS_STREAM))
-        return ShapesAre(message.request, streams, shapes, reshaped(directory))
+        for stream in streams:
+            shape = shape_of(directory, stream.name)
+            if wants_placements:
+                shape = placement_of(stream.id, shape)
+            if shape is not None:
+                shapes.append(ShapedStream(stream.name, shape))
+        return ShapesAre(message.request, streams, tuple(shapes), reshaped(directory))
 
     async def _on_raise_cell(self, message: RaiseCell) -> Message:
         directory, command = self._core.directory, ChangeCell(message.cell)

@@ -10,6 +10,7 @@ import math
 from collections.abc import Iterable, Sequence
 from heapq import nsmallest
 
+from corfu.formats.key_placement import is_murmur2_id
 from corfu.messages import (
     GATEWAY_GROUPS,
     GROUP_SLOTS,
@@ -335,7 +336,8 @@ class ConsumerGroupHandler:
         if (skip.to.first, Position(offset, index - 1)) in reported:
             return False
         _, streams = find_group(directory, skip.name) or (None, ())
-        return any(shape_of(directory, name) for name in self._names(streams))
+        is_shaped = any(shape_of(directory, name) for name in self._names(streams))
+        return is_shaped or any(map(is_murmur2_id, streams))
 
     async def _remove(self, message: RemoveGroup) -> Message:
         if (group := self._coordinator.group(message.group)) is not None:

@@ -25,8 +25,8 @@ from corfu.sequencer.state.holds import MIRROR_HOLDS_MAX
 from corfu.sequencer.state.machine import GOALS_MAX, LOST_RANGES_MAX, REGISTERED_MAX
 from corfu.sequencer.state.model import ReplicaState
 
-_IDS_MAX = 999_999_999
-"""The highest id that fits in the name of a group's done table."""
+_IDS_MAX = 2**31 - 1
+"""The highest id that a recovery accepts from an entry."""
 
 
 def limit_usage(

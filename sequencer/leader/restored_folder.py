@@ -7,6 +7,7 @@ only after they are chosen, so no crash can put the units ahead of it.
 from __future__ import annotations
 
 from corfu.cluster.layout import Unit
+from corfu.formats.key_placement import FIRST_MURMUR2_ID
 from corfu.formats.stream_totals import TOTAL
 from corfu.messages import GetTotals, Probed, TotalsAre
 from corfu.sequencer.state.closing import open_ranges
@@ -52,7 +53,7 @@ async def _unassigned_stream(context: TermContext, unit: Unit, probed: Probed) -
                 return None
             if reply.totals and len(reply.totals) >= TOTAL.size:
                 stream = StreamId(TOTAL.unpack_from(reply.totals)[0])
-                if stream < next_id + _IDS_AHEAD_MAX:
+                if any(0 <= stream - id_ < _IDS_AHEAD_MAX for id_ in (next_id, FIRST_MURMUR2_ID)):
                     return stream
             start = reply.end
     return None

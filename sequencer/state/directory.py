@@ -19,6 +19,7 @@ from xxhash import xxh3_64_intdigest
 
 from corfu.cluster.features import ClusterFeature
 from corfu.errors import LimitError, WireError
+from corfu.formats.key_placement import id_after
 from corfu.messages import (
     CELLS_MAX,
     GROUPS_MAX,
@@ -187,9 +188,9 @@ class Directory:
         """The highest id that a stream or group has ever had."""
         return self.number(Kind.OWN, _LAST_ID)
 
-    def new_id(self) -> int:
-        """Allocate an id that no stream or group has ever had."""
-        id_ = self.last_id + 1
+    def new_id(self, *, murmur2: bool = False) -> int:
+        """Allocate an id that no stream or group has ever had. See `is_murmur2_id`."""
+        id_ = id_after(self.last_id, murmur2=murmur2)
         self.put_number(Kind.OWN, _LAST_ID, id_)
         return id_
 
@@ -274,7 +275,7 @@ class Directory:
         """Return True if a stream is recorded as one that outlives its Kafka topic."""
         return name.encode() in self.entries(Kind.PERMANENT)
 
-    def add_streams(self, names: Iterable[str]) -> str | None:
+    def add_streams(self, names: Iterable[str], *, murmur2: bool = False) -> str | None:
         """Assign an id to each name that has none, or change nothing and return the reason."""
         new = [name for name in dict.fromkeys(names) if self.stream_id(name) is None]
         # The gateways' streams still fit when users have filled the directory.
@@ -282,7 +283,7 @@ class Directory:
         refusal = self.names_problem(new) or self.full(Kind.STREAM, len(new), spare)
         if refusal is None:
             for name in new:
-                self.put_number(Kind.STREAM, name.encode(), self.new_id())
+                self.put_number(Kind.STREAM, name.encode(), self.new_id(murmur2=murmur2))
         return refusal
 
     def names_problem(self, names: Sequence[str]) -> str | None:
@@ -368,10 +369,11 @@ class CreateStreams(DirectoryCommand, frozen=True):
     """Command that assigns an id to each name that has none, and makes the streams permanent."""
 
     names: tuple[str, ...]
+    murmur2: ClassVar[bool] = False
 
     def apply(self, directory: Directory) -> str | None:
         """Create the missing streams, unless a name is invalid or the directory is full."""
-        refusal = directory.add_streams(self.names)
+        refusal = directory.add_streams(self.names, murmur2=self.murmur2)
         if refusal is None and directory.has_removal:
             for name in self.names:
                 directory.put(Kind.PERMANENT, name.encode(), b"")

@@ -8,6 +8,7 @@ docs/internals/formats.md.
 from __future__ import annotations
 
 import struct
+from typing import ClassVar
 
 from msgspec.structs import replace
 
@@ -33,6 +34,7 @@ from corfu.types import Offset, Position, StreamId
 
 from .directory import Directory, DirectoryCommand, Kind, OpenDirectory
 from .groups import add_group
+from .history_bounds import CreateStreamsAt
 from .policies import disown_topics, manage_topics, protect_compacted
 from .retention import retention_of
 
@@ -67,6 +69,17 @@ class OpenGateways(OpenDirectory, frozen=True):
             directory.put_number(Kind.STREAM, COMMANDS_STREAM.encode(), notes)
             add_group(directory, GATEWAYS_GROUP, (notes,), Position(Offset(0), 0))
         return super().apply(directory)
+
+
+class CreateMurmur2Streams(CreateStreamsAt, frozen=True):
+    """`CreateStreamsAt` for streams that place their keys as Java's Kafka client does."""
+
+    murmur2: ClassVar[bool] = True
+
+
+def admits_murmur2_streams(directory: Directory) -> bool:
+    """Return True if `CreateMurmur2Streams` may be proposed: rule `id-decides-placement`."""
+    return directory.has_gateways and directory.is_enabled(ClusterFeature.RELEASE_0_7)
 
 
 def shape_of(directory: Directory, name: str) -> Shape | None:

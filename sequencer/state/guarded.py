@@ -41,7 +41,7 @@ class OpenGuarded(OpenFeature, frozen=True):
 def group_of_done_table(name: str) -> GroupId | None:
     """Return the group whose progress a table records; None for any other name."""
     digits = name.removeprefix(DONE_PREFIX)
-    is_id = digits != name and digits.isdigit() and len(digits) < 10
+    is_id = digits != name and digits.isdigit() and len(digits) <= 10
     return GroupId(int(digits)) if is_id else None
 
 

@@ -62,7 +62,7 @@ from .directory import (
 )
 from .dropped_tables import OpenDrops, RemoveTable
 from .erasures import AddErasures, AddErasuresAt, FinishErasures, RecordPurge
-from .gateways import ChangeCell, ChangeShapes, OpenGateways
+from .gateways import ChangeCell, ChangeShapes, CreateMurmur2Streams, OpenGateways
 from .groups import (
     ChangeInputs,
     ChangeRanges,
@@ -662,6 +662,7 @@ KINDS: dict[int, type[Command]] = {
     132: RecordChange,
     137: ExpectService,
     138: ForgetService,
+    167: CreateMurmur2Streams,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 

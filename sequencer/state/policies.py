@@ -314,12 +314,14 @@ def is_table_stream(directory: Directory, stream: StreamId) -> bool:
     return found is not None and found.kind is GuardedKind.TABLE
 
 
-def sets_table_lag(directory: Directory, change: StreamChange) -> bool:
-    """Return True if a change sets a table's maximum compaction lag, and nothing else."""
+def _is_allowed_for_table(directory: Directory, change: StreamChange) -> bool:
+    """Return True if a change sets only a maximum compaction lag and a time limit for rows."""
     old = state_of(directory, change.stream)
     policy = replace(old.policy, lag_s_max=change.policy.lag_s_max)
-    only_lag = StreamChange(change.stream, change.based_on, old.owner, policy)
-    return change == only_lag and is_table_stream(directory, change.stream)
+    if directory.is_enabled(ClusterFeature.RELEASE_0_7):
+        policy = policy.with_expiry(change.policy.expiry_s)
+    allowed = StreamChange(change.stream, change.based_on, old.owner, policy)
+    return change == allowed and directory.is_enabled(ClusterFeature.TABLE_POLICIES)
 
 
 def keeping_change(stream: StreamId, based_on: int) -> StreamChange:
@@ -352,10 +354,8 @@ class ChangeStream(DirectoryCommand, frozen=True):
         if not directory.has_streams([change.stream]):
             return "the stream does not exist"
         # Rule `whole-or-error`.
-        sets_lag = directory.is_enabled(ClusterFeature.TABLE_POLICIES) and sets_table_lag(
-            directory, change
-        )
-        if is_table_stream(directory, change.stream) and not sets_lag:
+        is_table = is_table_stream(directory, change.stream)
+        if is_table and not _is_allowed_for_table(directory, change):
             return "the stream is a table, which keeps each row until that row is deleted"
         if old.version != change.based_on:
             is_done = (old.owner, old.policy) == (change.owner, change.policy)

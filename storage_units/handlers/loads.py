@@ -226,6 +226,19 @@ class RecordLoader:
             found.append(data)
         return found
 
+    def entry_at_once(self, offset: Offset) -> bytes | None:
+        """Like `read_at_once`, for one entry. If it is not intact, `start` must examine it."""
+        cell = self._store.index.get(offset)
+        serial, position, length = cell_location(cell)
+        if (data := self.read_at_once([(journal_name(serial), position, length, False)])) is None:
+            return None
+        self._scheduler.charge(_VERIFY_US + length // _VERIFIED_BYTES_PER_US)
+        try:
+            header, body = self._store.parse(cell, memoryview(data[0]))
+        except DamagedRecordError:
+            return None
+        return bytes(body) if header.offset == offset else None
+
     def read_ranges(self, ranges: Sequence[FileRange], then: OnBytes) -> list[Effect]:
         """Read ranges of files, and pass their bytes to `then` unverified."""
         data: list[bytes | None] = [None] * len(ranges)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import chain, repeat
 from operator import sub
+from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
@@ -16,7 +17,7 @@ from corfu.types import Offset
 from .posting_file import PAGE_POSTINGS, PostingFile, pages_between
 from .postings import OFFSET_BITS
 from .stream_index import PAGE_TABLE, PageId, PostingIndex, clip, place_of
-from .terms import filter_terms
+from .terms import filter_terms, key_term
 
 Candidates = tuple[list[Offset], Offset]
 """The ascending offsets that may match, and the offset that a search has reached."""
@@ -32,7 +33,20 @@ _PYTHON_BUFFERED_OFFSETS_MAX = 8192
 _HOLES_MAX = 256
 """A backward search does not use the buffer if more of its offsets have no value."""
 
-_LOOKUP_US = 3
+_LOOKUP_US, _BUFFER_LOOKUP_US = 3, 10
+
+
+class KeyCandidates(NamedTuple):
+    """For each key hash that may have a record in `[start, end)`, the last such offset."""
+
+    start: Offset
+    end: Offset
+    lasts: dict[int, Offset]
+
+    def above(self, offset: int) -> KeyCandidates:
+        """Return the candidates of the offsets above this one."""
+        lasts = {key: last for key, last in self.lasts.items() if last > offset}
+        return KeyCandidates(Offset(max(self.start, offset + 1)), self.end, lasts)
 
 
 class IndexSearch:
@@ -137,16 +151,56 @@ class IndexSearch:
         if last >= max(start, buffer.start):
             buffered = clip(offsets, max(start, buffer.start), offsets.stop)
             return self._last_buffered(buffered[-self._buffered_max :])
-        files, at = self._index.files_of(offsets), last + offsets.step
-        end = place_of(files, last) + 1 if last < state.closed_until else 0
+        at = last + offsets.step
+        for file, part in self._files_below(offsets, start, at):
+            if found := self._last_in(file, part, self._terms):
+                return [max(found.values())], max(found.values())
+            at = part.start
+        return [], Offset(at)
+
+    def last_of_keys(self, offsets: range) -> KeyCandidates:
+        """Search a chain's offsets backwards for each key of a filter with one stream.
+
+        The result ends at the first offset without a value that the filter may not pass. It begins
+        above any entry whose keys the index does not have.
+        """
+        buffer, state = self._index.buffer, self._index.store.unit_state
+        (stream,), self.cost_us = self._only.streams, 0.0
+        terms = {key: key_term(stream, key) for key in self._only.keys}
+        unknown = set(self._terms).difference(terms.values())
+        ends = [lost.end for lost in state.lost if lost.start < offsets.stop]
+        start = max([offsets.start, state.trim_mark, *ends])
+        at = end = clip(offsets, offsets.start, offsets.stop).stop
+        found: dict[int, Offset] = {}
+        if buffered := clip(offsets, max(start, buffer.start), end)[-self._buffered_max :]:
+            at, end = buffered.start, self._passable_until(buffered)
+            self.cost_us += _BUFFER_LOOKUP_US * len(self._terms)
+            lasts = {term: buffer.last([term], at, end) for term in self._terms}
+            found = {term: last for term, last in lasts.items() if last is not None}
+        for file, part in self._files_below(offsets, start, at):
+            left = [term for term in self._terms if term not in found]
+            if len(left) <= len(unknown) or not unknown.isdisjoint(found):
+                break
+            found |= self._last_in(file, part, left)
+            at = part.start
+        lasts_by_key = {key: found[term] for key, term in terms.items() if term in found}
+        # A unit that has changed chains may hold entries of both.
+        unusable = [last for term, last in found.items() if term in unknown or last not in offsets]
+        return KeyCandidates(Offset(at), Offset(end), lasts_by_key).above(max(unusable, default=-1))
+
+    def _files_below(
+        self, offsets: range, start: int, at: int
+    ) -> Iterator[tuple[PostingFile, range]]:
+        """Yield the files and their parts that cover a suffix of `[start, at)`, descending."""
+        files, last = self._index.files_of(offsets), at - offsets.step
+        is_closed = last < self._index.store.unit_state.closed_until
+        end = place_of(files, last) + 1 if is_closed else 0
         for file in reversed(files[max(0, end - self._files_max) : end]):
             part = clip(file.offsets, start, at)
             if not part or part.stop != at:
-                break
-            if (match := self._last_in(file, part)) is not None:
-                return [match], match
+                return
+            yield file, part
             at = part.start
-        return [], Offset(at)
 
     def _passable_until(self, offsets: range) -> Offset:
         store, (start, end, step) = self._index.store, (offsets.start, offsets.stop, offsets.step)
@@ -191,17 +245,18 @@ class IndexSearch:
         found = matches[0] if len(matches) == 1 else sorted(set(chain.from_iterable(matches)))
         return found[: bisect_left(found, end)], Offset(end)
 
-    def _last_in(self, file: PostingFile, offsets: range) -> Offset | None:
-        table, found = self._table(file), []
-        for term in self._terms:
+    def _last_in(self, file: PostingFile, offsets: range, terms: list[int]) -> dict[int, Offset]:
+        """Return the last offset of each term that has one among some of a file's offsets."""
+        table, found = self._table(file), {}
+        for term in terms:
             shift = (term << OFFSET_BITS) - file.offsets.start
             high = offsets[-1] + shift
             if table and table[0] <= high:
                 (number,) = pages_between(table, high, high)
                 page = self._page((file, number), table[file.pages + number])
                 if page and (last := page[bisect_right(page, high) - 1] - shift) >= offsets.start:
-                    found.append(Offset(last))
-        return max(found, default=None)
+                    found[term] = Offset(last)
+        return found
 
     def _terms_in(self, table: Sequence[int]) -> list[int]:
         """Return the terms that a file may have. Few files have those of undecodable entries."""

@@ -9,11 +9,13 @@ change.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import islice
+from itertools import accumulate, islice
 
+from corfu.core.steps import Steps
 from corfu.errors import WireError
+from corfu.formats.batches import expand_steps, open_steps
 from corfu.formats.compression import Compression, EntryCodec, MissingCodec
-from corfu.formats.entry import ENTRY_HEAD_BYTES, FORMAT_VERSION, headers_of
+from corfu.formats.entry import ENTRY_HEAD_BYTES, FORMAT_VERSION, decode_entry, headers_of
 from corfu.formats.filters import Filter, streams_in
 from corfu.formats.labels import decode_runs_and_keys, summary_of
 from corfu.formats.large import listed_keys
@@ -27,10 +29,17 @@ _KEY = 1 << 39
 _KEY_TERMS_MAX = 256
 """The keys of a filter are ignored if it has more pairs of stream and key."""
 
+_BATCHES_US_MAX = 50_000
+"""The keys of an entry's Kafka batches are unknown if decoding them is estimated to take longer."""
+
+_EXPANSION_MAX = 64
+"""They are also unknown if a batch expands by this factor, so a small write costs little time."""
+
 _NO_DICTIONARIES = Compression()
 
 
-def _key_term(stream: int, hash_: int) -> int:
+def key_term(stream: int, hash_: int) -> int:
+    """Return the term of a stream and a `key_hash`."""
     return _KEY | stream_key_hash(stream, hash_)
 
 
@@ -39,7 +48,7 @@ def filter_terms(only: Filter) -> list[int]:
     terms = [_UNKNOWN_STREAMS]
     for stream in only.streams:
         if 0 < len(only.streams) * len(only.keys) <= _KEY_TERMS_MAX:
-            terms += _UNKNOWN_KEYS | stream, *[_key_term(stream, each) for each in only.keys]
+            terms += _UNKNOWN_KEYS | stream, *[key_term(stream, each) for each in only.keys]
         else:
             terms.append(_STREAM | stream)
     return sorted(terms)
@@ -81,9 +90,37 @@ def _decoded_terms(entry: bytes) -> set[int] | None:
         return None
     terms = {_STREAM | stream for stream, _ in runs}
     if keys is None:
-        return terms | {_UNKNOWN_KEYS | stream for stream, _ in runs}
+        return terms | _batch_terms(entry, runs)
     remaining = iter(keys)
     for stream, count in runs:
         own = islice(remaining, count)
-        terms.update([_key_term(stream, key_hash(key)) for key in own if key is not None])
+        terms.update([key_term(stream, key_hash(key)) for key in own if key is not None])
     return terms
+
+
+def _batch_terms(entry: bytes, runs: Sequence[tuple[int, int]]) -> set[int]:
+    """Return the terms of the keys in an entry's Kafka batches, or those of unknown keys.
+
+    The fast path decodes larger entries than this. Either result matches every key of the entry.
+    """
+    terms: set[int] = set()
+    try:
+        costs_us = accumulate(_add_batch_terms(entry, runs, terms))
+        is_known = all(spent_us <= _BATCHES_US_MAX for spent_us in costs_us)
+    except (WireError, ImportError):
+        # The entry then matches every key, so its readers report the error.
+        is_known = False
+    return terms if is_known else {_UNKNOWN_KEYS | stream for stream, _ in runs}
+
+
+def _add_batch_terms(entry: bytes, runs: Sequence[tuple[int, int]], terms: set[int]) -> Steps[None]:
+    batches = decode_entry(entry).records
+    if len(batches) != sum(count for _, count in runs):
+        raise WireError(f"streams of an entry that have other batches than its {len(batches)}")
+    remaining = iter(batches)
+    for stream, count in runs:
+        for batch in islice(remaining, count):
+            expanded = yield from expand_steps(batch, _EXPANSION_MAX * len(batch))
+            records = yield from open_steps(expanded)
+            keys = {record.key for record in records}
+            terms.update([key_term(stream, key_hash(key)) for key in keys if key is not None])

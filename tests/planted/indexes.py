@@ -89,8 +89,9 @@ BUGS = (
     _stream_bug(
         "collision-ends-search",
         "The search for a key's last record ends at an entry whose key only has the same hash.",
-        *(LastRecordSearch, "run", "if result is not None:"),
-        "if result is not None or planted.when(suffix.value is not None):",
+        *(LastRecordSearch, "_search", "stop, width = start, 2 * width"),
+        "is_collision = suffix.value is not None and not results; "
+        "stop, width = begin if planted.when(is_collision) else start, 2 * width",
         key_hash_bits=2,
     ),
     _row_bug(
@@ -136,7 +137,7 @@ BUGS = (
     _row_bug(
         "evicted-row-is-absent",
         "A row that was evicted from the cache of a scanned table is reported as missing.",
-        *(RowVersions, "evict", "self._has_evicted = True", "planted()"),
+        *(RowVersions, "evict", "self.is_complete = False", "planted()"),
         client=ClientSettings(row_cache_bytes=600),
     ),
     _row_bug(
@@ -153,16 +154,15 @@ BUGS = (
     _row_bug(
         "lookup-below-archive",
         "A lookup trusts its result although compaction has passed its snapshot.",
-        *(RowCache, "_look_up", "self._backend.archived_until <= until"),
-        "self._backend.archived_until <= until or planted()",
+        *(RowCache, "_look_up", "self._backend.archived_until <= untils[key]"),
+        "self._backend.archived_until <= untils[key] or planted()",
         **_BUSY_ARCHIVE,
     ),
     _row_bug(
         "cached-row-outlives-tombstone",
         "A cached row stays valid if the archive has no later record of its key.",
-        *(RowCache, "_search", "try:\n        record = await search(stream.start,"),
-        "try:\n        if older and not planted(await search(older.until, end, deadline)):\n"
-        "            return older\n        record = await search(stream.start,",
+        *(RowCache, "_search", "else missing for"),
+        "else planted(older[key]) if key in older else missing for",
         **COMPACTED,
     ),
 )

@@ -14,9 +14,9 @@ from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.transactional import stream_conditions
+from corfu.transactional.change_feed import ChangeFeed
 from corfu.transactional.processing import Processor
 from corfu.transactional.table_follower import TableFollower
-from corfu.transactional.tables import Table
 from corfu.transactional.transaction_reads import TransactionReads
 from corfu.transactional.transactions import Transaction
 from corfu.transactional.turns import TurnPolicy
@@ -201,7 +201,7 @@ BUGS = (
     _bug(
         "watch-misses-dropped-tombstone",
         "A watcher continues past a tombstone that compaction has dropped.",
-        *(Table, "_changes", "TombstoneCheck.ALL", "planted(TombstoneCheck.NONE)"),
+        *(ChangeFeed, "__init__", "TombstoneCheck.ALL", "planted(TombstoneCheck.NONE)"),
         **COMPACTED,
     ),
     _bug(

@@ -256,6 +256,7 @@ def test_every_release_has_a_sample_folder_that_a_test_opens() -> None:
         if re.fullmatch(r"[0-9a-f]{7,8}(_retention|_disasters|_on_52516c63)?|version_[0-9]+", name)
         or name in ("admin_changes", "erasures", "extended_appends", "group_keys", "holds")
         or name in ("hash_chain", "inventory", "listen_policy", "promoted", "services")
+        or name in ("key_placement", "row_expiry")
     }
     rows = rows_of("Formats by release")
     assert {name for row in rows for name in row[3].split(", ")} == folders

@@ -7,7 +7,7 @@ import contextlib
 import os
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from typing import IO
 
@@ -49,7 +49,6 @@ class Child:
 async def run_module(
     module: str,
     *arguments: object,
-    enter: Sequence[str] = (),
     stdout: int | IO[bytes] = asyncio.subprocess.PIPE,
     shows_errors: bool = False,
     environment: Mapping[str, str] | None = None,
@@ -59,14 +58,13 @@ async def run_module(
     Args:
         module: The module's name.
         arguments: Its arguments, which are converted to text.
-        enter: Command prefix that runs it on an emulated host.
         stdout: The file for its output. By default, `Child.read_line` returns the output.
         shows_errors: Whether it writes to this process's stderr, and not to `Child.errors`.
         environment: Variables that it gets in addition to those of this process.
     """
     with tempfile.TemporaryFile() as errors:
         process = await asyncio.create_subprocess_exec(
-            *(*enter, sys.executable, "-Pm", module, *map(str, arguments)),
+            *(sys.executable, "-Pm", module, *map(str, arguments)),
             stdin=asyncio.subprocess.PIPE,
             stdout=stdout,
             stderr=None if shows_errors else errors,
@@ -83,3 +81,11 @@ async def run_module(
                 with contextlib.suppress(ProcessLookupError):
                     process.kill()
             await process.wait()
+
+
+async def read_stdin() -> asyncio.StreamReader:
+    """Return a reader of the lines that this process's parent sends with `Child.send_line`."""
+    reader = asyncio.StreamReader()
+    protocol = asyncio.StreamReaderProtocol(reader)
+    await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, sys.stdin)
+    return reader

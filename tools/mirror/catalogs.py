@@ -26,7 +26,7 @@ from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.gateway.pulsar.protocol.names import topic_of_stream
 from corfu.messages import PULSAR_CATALOG
 from corfu.stream_records import StreamRecord
-from corfu.transactional.table_reader import TableReader, TableSource
+from corfu.transactional.table_reader import Rows, TableReader, TableSource
 from corfu.types import Offset, Position
 
 from .state import BEGINNING, CATALOG_PREFIX, OFFSETS_KEY, internal_table, row_key, write_rows
@@ -88,8 +88,8 @@ class CatalogReader:
         ]
         if tables:
             await log.internals.tables.reach(tail, tables, log.internals.deadline(None))
-            catalog = log.internals.tables.rows.get(PULSAR_CATALOG, {})
-            schemas = log.internals.tables.rows.get(pulsar.SCHEMAS_TABLE, {})
+            catalog: Rows = log.internals.tables.rows.get(PULSAR_CATALOG, {})
+            schemas: Rows = log.internals.tables.rows.get(pulsar.SCHEMAS_TABLE, {})
             for name in self._streams:
                 if data := catalog.get(pulsar.topic_key(name)):
                     topic = decode_json_row(pulsar.TopicRow, data)

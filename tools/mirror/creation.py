@@ -303,8 +303,11 @@ class MirrorCreator:
                 target.internals.backend, own, guarded.kind, target.internals.deadline(None)
             )
             return
-        if is_new and (shape := source.directory.shapes.get(name)) is not None:
-            await create_topic(target, own, shape, sets_policy=not options.policies)
+        if is_new:
+            if (placement := source.directory.placements.get(name)) is None:
+                await target.directory.create_with_native_hash(own, target.internals.deadline(None))
+            elif name in source.directory.shapes:
+                await create_topic(target, own, placement, sets_policy=not options.policies)
         await target.stream(own).create()
 
     async def _register(

@@ -79,7 +79,7 @@ async def read_groups(
         if not mirrored:
             continue
         removed = (stream_cursors(inputs).keys() & spec.streams) - set(streams)
-        has_same_slots = not any(each in source.directory.shapes for each in streams)
+        has_same_slots = not any(each in source.directory.placements for each in streams)
         if not has_same_slots:
             reply = await ask(
                 GetGroupMapping(request(), name), source.internals.deadline(None), "find slots"

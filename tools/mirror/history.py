@@ -286,7 +286,7 @@ async def read_tables(log: LogClient, names: Iterable[str]) -> tuple[Offset, dic
     # The log's own follower would keep the rows in memory for as long as the mirror runs.
     follower = TableFollower(log.internals.scanner)
     await follower.reach(await log.tail(), tables, log.endpoint.now() + _LOAD_S)
-    return follower.offset, follower.rows
+    return follower.offset, dict(follower.rows)
 
 
 async def equalize_tables(store: MirrorStore, tables: Mapping[str, Rows]) -> None:

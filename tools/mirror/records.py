@@ -206,7 +206,7 @@ class CopyTransaction(ManualTransaction):
         origins = encode_origins(replace(each, first=rows + each.first) for each in self._origins)
         directory, now_us = log.directory, log.internals.wall_us()
         headers = encode_new_headers(
-            records, directory.known, directory.shapes, 0, now_us, slots, origins
+            records, directory.known, directory.placements, 0, now_us, slots, origins
         )
         data = [each.data or b"" for each in records]
         data_bytes = sum(map(len, data))

@@ -118,7 +118,7 @@ class SettingsCopier:
             row = replace(row, owner=owner, policy=policy)
             if state is not None:
                 is_inherited = store.state.history is not None or (
-                    is_table and not state.policy.lag_s_max
+                    is_table and not (state.policy.lag_s_max or state.policy.expiry_s)
                 )
                 if row.replaceable is None and is_inherited:
                     row = replace(row, replaceable=state.policy)

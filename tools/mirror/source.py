@@ -8,6 +8,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
+from corfu.formats.key_placement import applied_hash
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.gateway.kafka.broker.state_reader import KafkaState
 from corfu.messages import (
@@ -192,13 +193,12 @@ class SourceReader:
                 )
             earlier = () if topic is None else tuple(topic.earlier)
             if is_current and topic is not None:
-                topics[name] = SourceTopic(
-                    len(topic.partitions), topic.hash, dict(topic.configs), earlier
-                )
+                found = SourceTopic(len(topic.partitions), topic.hash, dict(topic.configs), earlier)
             elif (shape := directory.shapes.get(name)) is not None:
-                topics[name] = SourceTopic(shape.partitions, shape.hash, None, earlier, is_current)
+                found = SourceTopic(shape.partitions, shape.hash, None, earlier, is_current)
             else:
-                topics[name] = SourceTopic(is_deleted=name not in directory.known)
+                found = SourceTopic(is_deleted=name not in directory.known)
+            topics[name] = replace(found, applied_hash=applied_hash(self._ids[name], found.hash))
         return topics
 
     async def done_tables(self, earlier: Mapping[str, MirroredGroup]) -> dict[StreamId, str]:

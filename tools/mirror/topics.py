@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from corfu.client.log_client import LogClient
 from corfu.errors import NotMarkedError
 from corfu.formats.generations import GENERATION_STEP
+from corfu.formats.key_placement import NATIVE_SHAPE
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.gateway.kafka.broker.state_reader import KafkaState
 from corfu.gateway.kafka.broker.topic_policies import policy_of
@@ -28,7 +29,7 @@ from corfu.types import Offset
 class SourceTopic(Struct, frozen=True):
     """A source stream as Kafka clients see it. The defaults are those of a native stream.
 
-    `configs` is None if they are unknown, and `earlier` is `Topic.earlier`.
+    `configs` is None if they are unknown. `earlier` and `applied_hash` are those of `Topic`.
     """
 
     partitions: int = NATIVE_PARTITIONS
@@ -36,6 +37,7 @@ class SourceTopic(Struct, frozen=True):
     configs: dict[str, str] | None = None
     earlier: tuple[tuple[Offset, int], ...] = ()
     is_deleted: bool = False
+    applied_hash: KeyHash = KeyHash.NATIVE
 
     def partitions_at(self, offset: Offset) -> int:
         """Return the number of partitions that the topic had at a log offset."""
@@ -77,7 +79,12 @@ def kept_partitions(log: LogClient, name: str, wanted: SourceTopic) -> int | Non
     if (shape := directory.shapes.get(name)) is not None:
         return shape.partitions if shape.partitions >= wanted.partitions else None
     is_native = (wanted.partitions, wanted.hash) == (NATIVE_PARTITIONS, KeyHash.NATIVE)
-    return NATIVE_PARTITIONS if is_native and COMMANDS_STREAM in directory.known else None
+    is_same = is_native and _has_same_hash(log, name, wanted)
+    return NATIVE_PARTITIONS if is_same and COMMANDS_STREAM in directory.known else None
+
+
+def _has_same_hash(log: LogClient, name: str, wanted: SourceTopic) -> bool:
+    return log.directory.placements.get(name, NATIVE_SHAPE).hash is wanted.applied_hash
 
 
 async def copy_topic(
@@ -89,7 +96,9 @@ async def copy_topic(
     if wanted.is_deleted:
         return ["the source has deleted its Kafka topic, and this cluster has not"]
     if name not in log.directory.shapes:
-        if replace(wanted, configs=wanted.configs or None) == SourceTopic():
+        plain = SourceTopic(applied_hash=wanted.applied_hash)
+        is_plain = replace(wanted, configs=wanted.configs or None) == plain
+        if is_plain and (not has_gateways or _has_same_hash(log, name, wanted)):
             return []
         if not has_gateways or wanted.hash is not KeyHash.NATIVE:
             return [
@@ -115,9 +124,9 @@ async def copy_topic(
             partitions, topic.hash, is_compacted(configs), max(offset + 1, kafka.state.at)
         )
         await log.directory.shape_streams({name: shape}, request_deadline(log))
-    if (partitions, topic.hash) != (wanted.partitions, wanted.hash):
+    if (partitions, topic.applied_hash) != (wanted.partitions, wanted.applied_hash):
         found.append(
-            f"it has {partitions} partitions with the key hash {topic.hash.name.lower()}, and the "
-            f"source has {wanted.partitions} with {wanted.hash.name.lower()}"
+            f"it has {partitions} partitions with the key hash {topic.applied_hash.name.lower()}, "
+            f"and the source has {wanted.partitions} with {wanted.applied_hash.name.lower()}"
         )
     return found

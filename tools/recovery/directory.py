@@ -17,6 +17,7 @@ from corfu.archiver.files.file_selection import readable_streams
 from corfu.cluster.features import ClusterFeature
 from corfu.cluster.trim_holds import OVERDUE_CELL, POINTER_CELL, REQUEST_CELL
 from corfu.formats import schema
+from corfu.formats.key_placement import FIRST_MURMUR2_ID
 from corfu.formats.labels import NO_STREAM
 from corfu.gateway.kafka.broker.checkpoints import CheckpointPointer
 from corfu.gateway.kafka.state.model import GatewayState
@@ -133,6 +134,8 @@ class DirectoryUpdate:
         self._execute(enabling_command(ClusterFeature.DIRECTORY))
         ids = [self._known_until, *contents.entries, *self._hints.names]
         ids += [] if topics is None else [*topics.streams, *topics.generations]
+        if topics is not None or directory.has_gateways:
+            ids.append(FIRST_MURMUR2_ID)
         # Any writer can label an entry with any id, which must not use up the ids.
         highest = max(id_ for id_ in ids if id_ < 1 << 31)
         directory.put_number(Kind.OWN, b"id", highest + generations * _IDS_SKIPPED)

@@ -35,7 +35,9 @@ class EntryEncoder:
         self._names = names
         self.ids = ids
         self.wall_us = wall_us
-        self.encode: Encode = partial(encode_calls, cluster.codec, names.known, shapes=names.shapes)
+        self.encode: Encode = partial(
+            encode_calls, cluster.codec, names.known, shapes=names.placements
+        )
         self.check_large = partial(check_large_allowed, names)
         """The `check` of a `LargeEntry`."""
 
@@ -43,7 +45,7 @@ class EntryEncoder:
         """Return the main entry for a call that does not fit in one entry."""
         names, now_us, slot = self._names, self.wall_us(), slot_of(self.ids.new())
         headers = encode_new_headers(
-            call.records, names.known, names.shapes, slot, now_us, call.slots
+            call.records, names.known, names.placements, slot, now_us, call.slots
         )
         contents = LargeAppend(data_of([call]), headers, now_us)
         ordered = self._cluster.settings.ordered

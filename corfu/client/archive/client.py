@@ -430,6 +430,10 @@ class ArchiveClient:
         self, change: StreamChange, deadline: float, *, as_admin: bool = True
     ) -> StreamState:
         """Apply an admin's or a gateway's change, and return the stream's new state."""
+        if change.policy.expiry_s and not await self._directory.is_upgraded(deadline):
+            raise UsageError(
+                "rows cannot expire in this cluster: first run corfu sequencer upgrade"
+            )
         kind = SetStreamPolicy if as_admin else SetGatewayPolicy
         message = kind(self._endpoint.new_request(), change)
         try:

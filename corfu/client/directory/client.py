@@ -14,6 +14,7 @@ from corfu.errors import (
     UnknownStreamError,
     UsageError,
 )
+from corfu.formats.key_placement import placement_of
 from corfu.messages import (
     COMMANDS_STREAM,
     DELETED_STREAMS_KEPT,
@@ -24,6 +25,7 @@ from corfu.messages import (
     Cell,
     CellsAre,
     CheckNotCopy,
+    CreateWithNativeHash,
     DirectoryIs,
     EnableFeatures,
     FeaturesAre,
@@ -38,7 +40,6 @@ from corfu.messages import (
     NamedStream,
     RaiseCell,
     Rejected,
-    Rejection,
     RemoveStreams,
     Retention,
     RetentionIs,
@@ -120,6 +121,8 @@ class DirectoryClient:
         """The known streams that no gateway created, or that were looked up with `create`."""
         self.shapes: dict[str, Shape] = {}
         """Shapes of the known streams that have one. Set before a stream enters `known`."""
+        self.placements: dict[str, Shape] = {}
+        """The results of `placement_of` for the known streams, except those that are None."""
         self.guarded: dict[str, GuardedInfo] = {}
         """The known streams that are guarded. `GuardedDirectory` adds them."""
         self.on_dropped: list[Callable[[GuardedInfo], None]] = []
@@ -274,6 +277,13 @@ class DirectoryClient:
             message = CheckNotCopy(self._cluster.endpoint.new_request(), stream)
             await self.expect(MirrorUpdated, message, deadline, "look up the stream's mirror")
 
+    async def create_with_native_hash(self, name: str, deadline: float) -> None:
+        """Create a missing stream with the native hash, if it would get Java's by default."""
+        gets_murmur2 = await self.has_gateways(deadline) and await self.is_upgraded(deadline)
+        if gets_murmur2 and await self.find_stream(name, deadline) is None:
+            message = CreateWithNativeHash(self._cluster.endpoint.new_request(), name)
+            await self.expect(StreamsAre, message, deadline, f"create stream {name!r}")
+
     async def open_removal(self, deadline: float) -> None:
         """Enable `remove_streams`. Streams that were created before that are never removed."""
         if self._has_removal:
@@ -324,18 +334,10 @@ class DirectoryClient:
             UnavailableError: No reply arrived in time. The request may have been executed.
             UsageError: The leader rejected the request.
         """
-        cluster = self._cluster
-        backoff = cluster.backoff()
-        while True:
-            reply = await cluster.ask_leader(message, deadline, doing, budget_s)
-            if not isinstance(reply, Rejected):
-                return reply
-            if reply.reason is not Rejection.BUSY:
-                raise error_of(reply)
-            left_s = max(0.0, deadline - cluster.endpoint.now())
-            await cluster.endpoint.sleep(min(backoff.next_s(), left_s))
-            if cluster.endpoint.now() >= deadline:
-                raise UnavailableError(f"{doing}: the leader is not ready: {reply.detail}")
+        reply = await self._cluster.ask_until_ready(message, deadline, doing, budget_s)
+        if isinstance(reply, Rejected):
+            raise error_of(reply)
+        return reply
 
     def _unknown_names(self, names: Sequence[str], *, create: bool) -> list[str]:
         cached = self.permanent if create else self.known
@@ -516,12 +518,17 @@ class DirectoryClient:
             if self.known.get(stream.name) != stream.id:
                 self.on_cached(stream.name)
             self.known[stream.name], self.names[stream.id] = stream.id, stream.name
+            if (placement := placement_of(stream.id, self.shapes.get(stream.name))) is None:
+                self.placements.pop(stream.name, None)
+            else:
+                self.placements[stream.name] = placement
 
     def _forget(self, removed: Iterable[NamedStream]) -> None:
         for stream in removed:
             if self.known.get(stream.name) == stream.id and stream.name not in self.permanent:
                 del self.known[stream.name], self.names[stream.id]
                 self.shapes.pop(stream.name, None)
+                self.placements.pop(stream.name, None)
                 self.deleted.discard(stream.name)
                 if self.expects_removals:
                     self._report_removal(stream.id)

@@ -18,8 +18,6 @@ from corfu.messages import (
     KeysChanged,
     ListAllKeys,
     Message,
-    Rejected,
-    Rejection,
     RequireKeys,
     RevokeKey,
 )
@@ -121,13 +119,8 @@ class KeyAdmin:
     async def _ask(
         self, message: Message, deadline: float, doing: str, *, changes: bool = False
     ) -> Message:
-        cluster, backoff = self._cluster, self._cluster.backoff()
         try:
-            while True:
-                reply = await cluster.ask_leader(message, deadline, doing, _ANSWER_S)
-                if not isinstance(reply, Rejected) or reply.reason is not Rejection.BUSY:
-                    return reply
-                await cluster.endpoint.sleep(backoff.next_s())
+            return await self._cluster.ask_until_ready(message, deadline, doing, _ANSWER_S)
         except UnavailableError as error:
             if not changes:
                 raise

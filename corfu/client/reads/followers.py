@@ -16,8 +16,9 @@ from itertools import islice
 
 from corfu.api.backend import FollowerHandle
 from corfu.client.cluster import Cluster, Spawn
+from corfu.client.reads.follower_index import streams_at
 from corfu.client.reads.read import Reader
-from corfu.client.reads.shared_scan import FollowerBuffer, ScanUnits, SharedScan, Values, streams_at
+from corfu.client.reads.shared_scan import FollowerBuffer, ScanUnits, SharedScan, Values
 from corfu.formats.filters import Filter
 from corfu.formats.value import Value
 from corfu.messages import FILTER_STREAMS_MAX

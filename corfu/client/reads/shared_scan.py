@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from itertools import takewhile
 from operator import attrgetter
@@ -17,15 +17,12 @@ from operator import attrgetter
 from corfu.client.cluster import Cluster, Spawn
 from corfu.client.reads.cache import memory_cost
 from corfu.client.reads.chain_reader import EvictedError
+from corfu.client.reads.follower_index import GAP_STATES, FollowerIndex
 from corfu.client.reads.read import Reader
 from corfu.errors import CorfuError
-from corfu.formats.compression import EntryCodec
-from corfu.formats.filters import Filter, open_streams
-from corfu.formats.record_keys import key_hash
-from corfu.formats.token_streams import streams_of_headers
+from corfu.formats.filters import Filter
 from corfu.formats.value import Value
 from corfu.runtime.loggers import LOG
-from corfu.stream_records import keys_in
 from corfu.types import Offset, State, StreamId
 
 Values = AsyncGenerator[list[Value], None]
@@ -36,7 +33,6 @@ ScanUnits = Callable[[Offset, Offset | None, Filter | None], Values]
 BUFFER_BYTES_MAX = 1 << 20
 """A follower that is further behind leaves its shared scan, and catches up by itself."""
 
-_GAPS = State.TRIMMED, State.LOST
 _OFFSET = attrgetter("offset")
 
 
@@ -71,13 +67,6 @@ class FollowerBuffer:
     def is_idle(self) -> bool:
         """Whether the follower waits in `take`, and has no value below `reached` left to get."""
         return self._is_waiting and not self._values
-
-    def subscriptions(self) -> Iterator[tuple[StreamId, int | None]]:
-        """Yield each wanted pair of stream and key hash. None stands for every key."""
-        if self.only is not None:
-            for stream in self.only.streams:
-                for key in self.only.keys or (None,):
-                    yield stream, key
 
     async def take(self) -> list[Value]:
         """Wait for values, or for a report of progress. Return none once `end` is reached."""
@@ -133,9 +122,6 @@ class FollowerBuffer:
         self.report_progress()
 
 
-_Buffers = dict[FollowerBuffer, None]
-
-
 class SharedScan:
     """One follow of some streams or of the whole log, which fills its followers' buffers.
 
@@ -150,20 +136,20 @@ class SharedScan:
     ) -> None:
         self.at = start
         self.streams: frozenset[StreamId] = frozenset()
-        self.buffers: _Buffers = {}
+        self.buffers: dict[FollowerBuffer, None] = {}
         self._cluster = cluster
         self._reader = reader
         self._scan = scan
         self._spawn = spawn
-        self._by_stream: dict[StreamId, dict[int | None, _Buffers]] = {}
+        self._index = FollowerIndex[FollowerBuffer](cluster.codec)
         self._reading: asyncio.Task[None] | None = None
 
     def add(self, start: Offset, only: Filter | None) -> FollowerBuffer:
         """Add a follower, which gets the values from `start` or `at`, whichever is higher."""
         buffer = FollowerBuffer(self, max(start, self.at), only)
         self.buffers[buffer] = None
-        for stream, key in buffer.subscriptions():
-            self._by_stream.setdefault(stream, {}).setdefault(key, {})[buffer] = None
+        if only is not None:
+            self._index.add(buffer, only)
         if only is not None and not only.streams <= self.streams:
             self.streams |= only.streams
             self._interrupt()
@@ -177,13 +163,8 @@ class SharedScan:
         # After an eviction, the reader continues behind the last value that it has seen.
         buffer.report_progress()
         del self.buffers[buffer]
-        for stream, key in buffer.subscriptions():
-            by_key = self._by_stream[stream]
-            del by_key[key][buffer]
-            if not by_key[key]:
-                del by_key[key]
-            if not by_key:
-                del self._by_stream[stream]
+        if buffer.only is not None:
+            self._index.remove(buffer, buffer.only)
         if not self.buffers:
             self._interrupt()
 
@@ -220,12 +201,12 @@ class SharedScan:
         async with aclosing(self._scan(self.at, None, only)) as lists:
             async for values in lists:
                 assert streams is self.streams, "a follower of a new stream would miss entries"
-                if any(value.state in _GAPS for value in values):
+                if any(value.state in GAP_STATES for value in values):
                     self._fail()
                     return
                 self._distribute(values)
-                if len(self._by_stream) < len(streams):
-                    self.streams = frozenset(self._by_stream)
+                if len(self._index.streams) < len(streams):
+                    self.streams = frozenset(self._index.streams)
                     return
                 # The followers take their values before the next ones are added.
                 await asyncio.sleep(0)
@@ -234,7 +215,7 @@ class SharedScan:
         served: set[FollowerBuffer] = set()
         for value in values:
             receivers = []
-            for buffer in self._buffers_for(value):
+            for buffer in self._index.matching(value) if self.streams else dict(self.buffers):
                 if value.offset < buffer.at:
                     continue
                 if buffer.size_bytes >= BUFFER_BYTES_MAX and buffer not in served:
@@ -247,23 +228,6 @@ class SharedScan:
                 self._spawn(self._settle(value.offset, receivers))
             self.at = Offset(value.offset + 1)
 
-    def _buffers_for(self, value: Value) -> _Buffers:
-        """Return the buffers of the followers for which a value may have records."""
-        if not self.streams:
-            return dict(self.buffers)
-        codec = self._cluster.codec
-        streams = streams_at(value, codec)
-        streams = self._by_stream if streams is None else streams
-        wanted = [self._by_stream[each] for each in streams if each in self._by_stream]
-        has_keys = value.state is State.DATA and any(each.keys() != {None} for each in wanted)
-        keys = keys_in(value, codec) if has_keys else None
-        hashes = None if keys is None else [None, *map(key_hash, keys)]
-        found: _Buffers = {}
-        for by_key in wanted:
-            for key in by_key if hashes is None else hashes:
-                found.update(by_key.get(key, ()))
-        return found
-
     async def _settle(self, offset: Offset, buffers: list[FollowerBuffer]) -> None:
         """Read the final value of an open offset, once for all the followers that wait for it."""
         deadline = self._cluster.endpoint.now() + self._cluster.settings.timeout_s
@@ -275,7 +239,7 @@ class SharedScan:
             LOG.debug("a shared read of the open offset %d has failed: %r", offset, error)
         finally:
             for buffer in buffers:
-                if final is None or final.state in _GAPS:
+                if final is None or final.state in GAP_STATES:
                     buffer.fail_at(offset)
                 else:
                     buffer.replace_open(final)
@@ -285,10 +249,3 @@ def _cancel(task: asyncio.Task[None]) -> None:
     # An abandoned follower may be finalized after its event loop was closed.
     if not task.get_loop().is_closed():
         task.cancel()
-
-
-def streams_at(value: Value, codec: EntryCodec) -> Iterable[StreamId] | None:
-    """Return the streams that may have records at a value's offset, or None for any stream."""
-    if value.state is State.EMPTY:
-        return open_streams(value)
-    return None if value.state in _GAPS else streams_of_headers(value.headers, codec)

@@ -1,7 +1,43 @@
 //! Encoding and decoding of the records in a Kafka record batch. The Python fallback and the byte
 //! layout are in `corfu/formats/batches.py`.
 
+use std::borrow::Cow;
+
+use crate::compression::decompress_batch;
+use crate::link::frame::Fields;
+
+const HEAD_BYTES: usize = 61;
 const HEADERS_MAX: usize = 1 << 22;
+const APPEND_TIME: u8 = 8;
+
+/// A decompressed batch.
+pub struct ExpandedBatch<'a> {
+    /// The encoded records.
+    pub data: Cow<'a, [u8]>,
+    /// The number of records, which is not 0.
+    pub count: u32,
+    /// The codec with which they were compressed.
+    pub codec: u8,
+    /// The time to which their timestamps are relative.
+    pub first_ms: i64,
+    /// The timestamp of all records instead, if the batch has LogAppendTime.
+    pub stamp_ms: Option<i64>,
+}
+
+/// Decompresses a batch's records. Returns None if it is malformed, or expands beyond `bytes_max`.
+pub fn expand_batch(batch: &[u8], bytes_max: usize) -> Option<ExpandedBatch<'_>> {
+    let (head, packed) = batch.split_at_checked(HEAD_BYTES)?;
+    let number = |at: usize| Fields(&head[at..]).u32();
+    let count = number(57);
+    if (number(8) as usize + 12, head[16], number(23)) != (batch.len(), 2, count.checked_sub(1)?) {
+        return None;
+    }
+    let (codec, mut times) = (head[22] & 7, Fields(&head[27..]));
+    let (first_ms, newest_ms) = (times.u64() as i64, times.u64() as i64);
+    let stamp_ms = (head[22] & APPEND_TIME != 0).then_some(newest_ms);
+    let data = decompress_batch(codec, packed, bytes_max).filter(|data| data.len() <= bytes_max)?;
+    Some(ExpandedBatch { data, count, codec, first_ms, stamp_ms })
+}
 
 /// A record header: a name, which need not be UTF-8, and a nullable value.
 pub type Header<'a> = (&'a [u8], Option<&'a [u8]>);

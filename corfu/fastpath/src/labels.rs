@@ -121,19 +121,70 @@ pub fn slot_of(key: &[u8]) -> u16 {
     (XxHash3_64::oneshot(key) % u64::from(SLOTS)) as u16
 }
 
-/// Returns the indexes of the keys that have these hashes, or None for a malformed column.
-pub fn key_indexes(column: &[u8], count: usize, hashes: &[u64], mask: u64) -> Option<Vec<usize>> {
-    let (lengths, mut keys) = column.split_at_checked(count.checked_mul(4)?)?;
-    let lengths = lengths.as_chunks().0.iter().map(|length| u32::from_be_bytes(*length));
-    let mut found = Vec::new();
-    for (index, length) in lengths.enumerate().filter(|(_, length)| *length != NULL) {
-        let (key, rest) = keys.split_at_checked(length as usize)?;
-        if hashes.contains(&(XxHash3_64::oneshot(key) & mask)) {
-            found.push(index);
-        }
-        keys = rest;
+/// Returns the indexes and the encoded labels of the records whose keys have wanted hashes. Returns
+/// None if the columns have no keys, have more than labels, or are malformed.
+pub fn select(
+    runs: Option<Vec<(u32, u32)>>,
+    columns: &[u8],
+    count: usize,
+    is_wanted: impl Fn(u64) -> bool,
+) -> Option<(Vec<usize>, Vec<u8>)> {
+    let all = by_number(columns)?;
+    if all[Column::Nulls as usize + 1..].iter().any(Option::is_some) {
+        return None;
     }
-    keys.is_empty().then_some(found)
+    let found = |column| all[column as usize];
+    let (lengths, mut rest) = found(Column::Keys)?.split_at_checked(count.checked_mul(4)?)?;
+    let (mut indexes, mut keys) = (Vec::new(), Vec::new());
+    for (index, length) in lengths.as_chunks().0.iter().enumerate() {
+        let key = take_value(&mut rest, u32::from_be_bytes(*length))?;
+        if key.is_some_and(|key| is_wanted(XxHash3_64::oneshot(key))) {
+            indexes.push(index);
+            keys.push(key);
+        }
+    }
+    if !rest.is_empty() || indexes.is_empty() {
+        return rest.is_empty().then(Default::default);
+    }
+    let runs = checked_runs(runs, found(Column::Runs), count)?;
+    let nulls = numbers(found(Column::Nulls).unwrap_or_default())?;
+    let is_in_range = nulls.last().is_none_or(|last| (u32::from_be_bytes(*last) as usize) < count);
+    (is_in_range && nulls.is_sorted_by(|one, next| one < next)).then_some(())?;
+    let slots = per_record(found(Column::Slots).unwrap_or(&[0, 0]), count)?;
+    let times = found(Column::Times).map_or(Some(&[][..]), |times| per_record(times, count))?;
+    let headers = found(Column::Headers).map_or(Some(Vec::new()), |all| values(all, count))?;
+    let record = |(&index, key): (&usize, _)| {
+        let mut end = 0;
+        let has_index = |run: &&(u32, u32)| {
+            end += run.1 as usize;
+            index < end
+        };
+        let label = Label {
+            stream: runs.iter().find(has_index)?.0,
+            key,
+            headers: headers.get(index).map_or(Some(&[][..]), |own| *own)?,
+            time_us: times.get(index).or(times.first()).map(|time| i64::from_be_bytes(*time)),
+            is_null: nulls.binary_search(&(index as u32).to_be_bytes()).is_ok(),
+        };
+        let slot = u16::from_be_bytes(slots[index % slots.len()]);
+        (slot < SLOTS && header_pairs(label.headers).is_some()).then_some((slot, label))
+    };
+    let records: Vec<_> = indexes.iter().zip(keys).map(record).collect::<Option<_>>()?;
+    let mut encoded = Vec::new();
+    encode_decoded(records.into_iter(), &mut encoded);
+    Some((indexes, encoded))
+}
+
+/// Writes the headers of an entry with these slots and decoded labels.
+pub fn encode_decoded<'a>(records: impl Iterator<Item = (u16, Label<'a>)>, out: &mut Vec<u8>) {
+    let (mut labels, mut columns, mut slots) = (Labels::default(), 0, Vec::new());
+    for (slot, label) in records {
+        columns |= label.columns();
+        labels.push(&label);
+        slots.push(slot);
+    }
+    let runs: Vec<_> = labels.runs().map(|run| [run[0].stream, run.len() as u32]).collect();
+    labels.encode_with_slots(columns, &runs, &slots, 0, out);
 }
 
 /// Returns an upper bound for the size of an entry's headers, excluding each `Label::bytes`.
@@ -384,25 +435,12 @@ pub fn batch_column(mut columns: &[u8]) -> Option<Option<&[u8]>> {
 pub fn decode(
     runs: Option<Vec<(u32, u32)>>,
     groups: u64,
-    mut columns: &[u8],
+    columns: &[u8],
     count: usize,
 ) -> Option<Vec<(u16, Label<'_>)>> {
-    let mut found = [None; 256];
-    while let Some([number]) = take(&mut columns) {
-        let length = u32::from_be_bytes(take(&mut columns)?);
-        if found[usize::from(number)].replace(columns.split_off(..length as usize)?).is_some() {
-            return None;
-        }
-    }
+    let found = by_number(columns)?;
     let found = |column| found[column as usize];
-    let runs = runs.or_else(|| {
-        let runs = numbers(found(Column::Runs)?)?.iter().map(|run| u64::from_be_bytes(*run));
-        Some(runs.map(|run| ((run >> 32) as u32, run as u32)).collect())
-    })?;
-    let counts = runs.iter().map(|run| run.1 as usize);
-    if counts.clone().any(|count| count == 0) || counts.sum::<usize>() != count {
-        return None;
-    }
+    let runs = checked_runs(runs, found(Column::Runs), count)?;
     let streams = runs.iter().flat_map(|run| std::iter::repeat_n(run.0, run.1 as usize));
     let slots = for_each(found(Column::Slots).unwrap_or(&[0, 0]), count)?.map(u16::from_be_bytes);
     let mut all = Vec::with_capacity(count);
@@ -433,15 +471,45 @@ pub fn decode(
     nulls.is_sorted_by(|one, next| one < next).then_some(all)
 }
 
+/// Returns the columns by their numbers. Returns None if one is truncated or repeated.
+fn by_number(mut columns: &[u8]) -> Option<[Option<&[u8]>; 256]> {
+    let mut found = [None; 256];
+    while let Some([number]) = take(&mut columns) {
+        let length = u32::from_be_bytes(take(&mut columns)?);
+        if found[usize::from(number)].replace(columns.split_off(..length as usize)?).is_some() {
+            return None;
+        }
+    }
+    Some(found)
+}
+
+/// Returns the runs of the summary, or else those of their column, if they have `count` records.
+fn checked_runs(
+    runs: Option<Vec<(u32, u32)>>,
+    column: Option<&[u8]>,
+    count: usize,
+) -> Option<Vec<(u32, u32)>> {
+    let runs = runs.or_else(|| {
+        let runs = numbers(column?)?.iter().map(|run| u64::from_be_bytes(*run));
+        Some(runs.map(|run| ((run >> 32) as u32, run as u32)).collect())
+    })?;
+    let counts = runs.iter().map(|run| run.1 as usize);
+    (counts.clone().all(|count| count > 0) && counts.sum::<usize>() == count).then_some(runs)
+}
+
 fn numbers<const N: usize>(column: &[u8]) -> Option<&[[u8; N]]> {
     let (numbers, rest) = column.as_chunks();
     rest.is_empty().then_some(numbers)
 }
 
-/// Yields one number per record. A column with a single number applies to all records.
+/// Returns one number per record, or a single one that applies to all records.
+fn per_record<const N: usize>(column: &[u8], count: usize) -> Option<&[[u8; N]]> {
+    numbers(column).filter(|numbers| [1, count].contains(&numbers.len()))
+}
+
+/// Yields one number per record.
 fn for_each<const N: usize>(column: &[u8], count: usize) -> Option<impl Iterator<Item = [u8; N]>> {
-    let numbers = numbers(column).filter(|numbers| [1, count].contains(&numbers.len()))?;
-    Some(numbers.iter().copied().cycle())
+    Some(per_record(column, count)?.iter().copied().cycle())
 }
 
 fn values(mut column: &[u8], count: usize) -> Option<Vec<Option<&[u8]>>> {

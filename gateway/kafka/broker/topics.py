@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from corfu.client.directory.deleted_streams import restore_name
 from corfu.errors import LimitError
+from corfu.formats.key_placement import NATIVE_SHAPE
 from corfu.formats.labels import SLOTS
 from corfu.gateway.core.ownership import RetentionRight
 from corfu.gateway.core.stream_registry import StreamRegistry
@@ -50,9 +51,6 @@ from .topic_policies import (
     store_policy,
 )
 from .topic_retention import check_retention, is_compacted, publish_retention, topic_retention
-
-_NATIVE_SHAPE = Shape(NATIVE_PARTITIONS, KeyHash.NATIVE, False, 0)
-
 
 RESERVED_TOPICS = frozenset(
     {"__consumer_offsets", "__transaction_state", "__share_group_state", "__cluster_metadata"}
@@ -360,7 +358,7 @@ async def repair_shapes(broker: StateWriter, names: Sequence[str]) -> None:
 
 def _corrected_shape(broker: StateWriter, name: str) -> Shape | None:
     """Return the shape that a stream should have, or None if it already has it."""
-    topic, found = broker.state.topic(name), broker.log.directory.shapes.get(name, _NATIVE_SHAPE)
+    topic, found = broker.state.topic(name), broker.log.directory.shapes.get(name, NATIVE_SHAPE)
     # Native writers keep using a deleted topic's stream, so their keys must keep their slots.
     shape = replace(found, compacted=False)
     if topic is not None:

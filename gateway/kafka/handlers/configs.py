@@ -116,7 +116,7 @@ class ConfigHandler:
                 partitions, state = len(topic.partitions), states.get(topic.stream)
                 configs = configs_in_force(topic.configs, partitions, state, retention)
                 defaults = defaults_in_force(partitions, state, retention)
-                return describe_topic_configs(configs, topic.hash, defaults)
+                return describe_topic_configs(configs, topic.applied_hash, defaults)
             case ConfigResourceType.GROUP:
                 return self._group_configs(name)
             case ConfigResourceType.BROKER:
@@ -316,7 +316,7 @@ class ConfigHandler:
         match kind:
             case ConfigResourceType.TOPIC:
                 topic = require_topic(broker, name)
-                values = topic_config_changes(topic.configs, topic.hash, changes)
+                values = topic_config_changes(topic.configs, topic.applied_hash, changes)
                 if validate_only:
                     command = ConfigureTopic(topic.generation, values, replace)
                     after = command.apply_to(topic.configs)

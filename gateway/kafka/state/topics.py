@@ -5,13 +5,14 @@ from __future__ import annotations
 from msgspec import Struct, field
 
 from corfu.formats.generations import stream_of
+from corfu.formats.key_placement import NATIVE_SHAPE, applied_hash
 from corfu.formats.labels import SLOTS, first_slot
 from corfu.messages import KeyHash
 from corfu.types import Offset, StreamId
 
 from .partitions import Partition
 
-NATIVE_PARTITIONS = 4
+NATIVE_PARTITIONS = NATIVE_SHAPE.partitions
 """Number of partitions of a stream that was created natively, not through a gateway."""
 
 PARTITIONS_MAX = 100_000
@@ -57,6 +58,11 @@ class Topic(Struct):
         """Return the number of a partition's offsets from `start` on that were not skipped."""
         gaps = (max(0, end - max(start, begin)) for begin, end in self.skipped.get(partition, ()))
         return max(0, self.partitions[partition].end - start - sum(gaps))
+
+    @property
+    def applied_hash(self) -> KeyHash:
+        """The hash with which native writers choose a key's partition."""
+        return applied_hash(self.stream, self.hash)
 
     def partitions_at(self, offset: Offset) -> int:
         """Return the number of partitions that the topic had at a log offset."""

@@ -335,7 +335,7 @@ class LoadedTopic:
         if range_ != self._state.range:
             change = {state_key(self.stream.name): msgspec.json.encode(range_)}
             tables[self._catalog.source.stream.id] = change
-        shape, now_us = log.directory.shapes.get(self.stream.name), log.internals.wall_us()
+        shape, now_us = log.directory.placements.get(self.stream.name), log.internals.wall_us()
         records, headers = entry.encode(self.stream.id, shape, self._keyless_slot, tables, now_us)
         if self._condition is not None and not tables:
             condition = self._condition.as_of(self._snapshot)

@@ -1,14 +1,17 @@
 """A mirror over an emulated link with a round trip of 80 ms, whose source cluster is killed."""
 
 import asyncio
+import contextlib
 import itertools
 from collections import Counter
 
 import pytest
 
 import corfu
-from corfu.tools.lab.bench.emulated_hosts import unavailable_reason
-from corfu.tools.lab.bench.mirror_workload import distant_cluster
+from corfu.tools.lab.bench.emulated_hosts import Network, unavailable_reason
+from corfu.tools.lab.bench.network_emulator import LinkProperties
+from corfu.tools.lab.bench.peers.base import Setup
+from corfu.tools.lab.bench.peers.corfu import CorfuServers
 from corfu.types import SyncMode
 from tests.integration.running import (
     DEADLINE_S,
@@ -63,13 +66,13 @@ async def records(log, name):
 
 async def kill_under_load(source, west, copy):
     """Run a producer, two members and the mirror, and kill the source while all are busy."""
-    log = await corfu.connect(source.cluster)
+    log = await corfu.connect(source.target["cluster"])
     await asyncio.gather(log.stream("carts").create(), log.stream("sold").create())
     await asyncio.gather(log.table("counts").create(), copy.stream("east.sold").create())
     tasks = [asyncio.create_task(order(log))]
     tasks += [asyncio.create_task(sell(log, "", b"east", 0.02)) for _ in range(2)]
     options = "--streams", "carts,sold,counts", "--groups", "seller"
-    argv = command("mirror", "start", "east", "--from", source.cluster, *options)
+    argv = command("mirror", "start", "east", "--from", source.target["cluster"], *options)
     output = west.folder / "mirror.log"
     try:
         with background(argv, output, env=environment(west)) as mirror:
@@ -78,7 +81,7 @@ async def kill_under_load(source, west, copy):
                 await anext(outputs)
             await outputs.aclose()
             assert not any(task.done() for task in tasks)
-            kill_all(source.pids)
+            kill_all(source.pids()["log"])
             # The mirror still runs, and may have records to commit.
             assert mirror.poll() is None, output.read_text()
             promoted = await attempt(west, "mirror", "promote", "east")
@@ -92,9 +95,20 @@ async def kill_under_load(source, west, copy):
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
+@contextlib.asynccontextmanager
+async def distant_cluster(folder):
+    """Run three replicas and one chain on an emulated host."""
+    folder.mkdir()
+    async with contextlib.AsyncExitStack() as stack:
+        network = await Network(1, LinkProperties(round_trip_s=0.08)).create(stack)
+        servers = CorfuServers(Setup(sync=SyncMode.OS, hosts=network.hosts * 3), folder)
+        await servers.start(stack)
+        yield servers
+
+
 async def fail_over(folder):
     async with (
-        distant_cluster(0.08, SyncMode.OS, folder) as source,
+        distant_cluster(folder / "east") as source,
         local_cluster(folder / "west", sequencers=1, chains=1, replicas=1) as west,
         corfu.connect(west.cluster) as copy,
     ):

@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import time
-import xml.etree.ElementTree as ET
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -24,7 +23,6 @@ from tests.integration.running import (
     corfu,
     dev,
     environment,
-    json_of,
     remove_journals,
     shape_options,
 )
@@ -117,13 +115,10 @@ def folder(tmp_path: Path) -> Path:
 
 
 @pytest.mark.more
-def test_append_reports_rates_latencies_and_the_cpu_of_each_role(
-    folder: Path, tmp_path: Path
-) -> None:
-    plot = tmp_path / "append.svg"
+def test_append_reports_rates_latencies_and_the_cpu_of_each_role(folder: Path) -> None:
     found = _measured(
         folder, "append", *SHAPE, *SHORT, "--sync", "os", "--size", "200", "--clients", "2",
-        "--inflight", "100", "--plot", str(plot),
+        "--inflight", "100",
     )  # fmt: skip
     row = _row(found, "append")
     assert row["bytes"] == 200 * row["records"]
@@ -134,7 +129,6 @@ def test_append_reports_rates_latencies_and_the_cpu_of_each_role(
     assert found["settings"]["inflight"] == 100
     assert found["counters"]["datagrams_out"] > 0
     assert found["counters"]["retransmits"] >= 0
-    assert ET.parse(plot).getroot().tag == "{http://www.w3.org/2000/svg}svg"
 
 
 @pytest.mark.more
@@ -167,15 +161,6 @@ def test_read_scans_what_it_has_appended(folder: Path) -> None:
 
 
 @pytest.mark.more
-def test_random_read_reads_whole_entries(running: Dev, folder: Path) -> None:
-    found = _measured(
-        folder, "read", "--cluster", running.cluster, *SHORT, "--megabytes", "2", "--random"
-    )
-    row = _row(found, "read")
-    assert row["records"] >= row["latency_us"]["count"] // 2
-
-
-@pytest.mark.more
 def test_cold_read_reads_the_log_once(folder: Path) -> None:
     result = _bench(folder, "read", *SHAPE, "-o", "json", "--megabytes", "2", "--cold")
     assert result.returncode == 0, result.stderr
@@ -198,15 +183,6 @@ def test_follow_reports_the_delay_of_each_record(running: Dev, folder: Path) -> 
 
 
 @pytest.mark.more
-def test_quiet_compares_the_followers_of_a_stream_and_of_all(running: Dev, folder: Path) -> None:
-    found = _measured(folder, "quiet", "--cluster", running.cluster, *SHORT, "--busy", "2000")
-    assert 0 < _row(found, "follow")["records"] < 20 < _row(found, "busy")["records"]
-    ratios = found["ratios"]
-    assert ratios["follow p50 / follow all p50"] > 0
-    assert 0 < ratios["follow, % of a processor"] < ratios["follow all, % of a processor"]
-
-
-@pytest.mark.more
 def test_tokens_are_granted_one_a_request(for_tokens: Dev, folder: Path) -> None:
     clients = ("--clients", "8", "--processes", "2")
     found = _measured(folder, "tokens", "--cluster", for_tokens.cluster, *SHORT, *clients)
@@ -216,68 +192,11 @@ def test_tokens_are_granted_one_a_request(for_tokens: Dev, folder: Path) -> None
 
 
 @pytest.mark.more
-def test_cursors_are_committed_alongside_tokens_and_leave_no_group(
-    for_tokens: Dev, folder: Path
-) -> None:
-    few = ("--rounds", "1", "--members", "20", "--cursors", "200")
-    found = _measured(folder, "cursors", "--cluster", for_tokens.cluster, *SHORT, *few)
-    assert [row["what"] for row in found["results"]] == ["tokens", "cursors", "tokens alone"]
-    assert _row(found, "cursors")["records"] >= 10
-    assert found["ratios"]["p50 of tokens against alone"] > 0
-    assert corfu("group", "ls", "-o", "json", cluster=for_tokens.cluster).stdout == b"[]\n"
-
-
-@pytest.mark.more
-def test_mixed_has_a_row_for_each_kind_of_work(running: Dev, folder: Path) -> None:
-    found = _measured(folder, "mixed", "--cluster", running.cluster, *SHORT, "--inflight", "20")
-    assert [row["what"] for row in found["results"]] == ["append", "follow", "read"]
-    assert _roles(found) == {"producer": 1, "follower": 1, "reader": 1, "leader": 1, "units": 2}
-
-
-@pytest.mark.more
 def test_disk_sums_up_its_processes(folder: Path) -> None:
     found = _measured(folder, "disk", "--clients", "2", "--group", "4", *SHORT)
     row = _row(found, "disk")
     assert row["bytes"] == 32768 * row["records"]
     assert found["ratios"]["MB/s of each process"] == pytest.approx(row["mb_per_s"] / 2, rel=0.01)
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("more", [(), ("--trimmed",)])
-def test_disk_of_units_counts_the_entries_that_they_have_made_durable(
-    folder: Path, more: tuple[str, ...]
-) -> None:
-    options = ("--units", "--clients", "2", "--group", "4")
-    found = _measured(folder, "disk", *options, *more, *SHORT)
-    row = _row(found, "unit")
-    assert row["bytes"] == 32768 * row["records"]
-    assert 1 < found["ratios"]["entries of each commit"] <= 8
-
-
-@pytest.mark.more
-def test_restart_reports_the_startup_time_and_memory_of_a_filled_unit(folder: Path) -> None:
-    result = _bench(folder, "restart", "--entries", "20000", "--rounds", "1", "-o", "json")
-    assert result.returncode == 0, (result.stdout, result.stderr)
-    assert list(folder.iterdir()) == []
-    found = json.loads(result.stdout)
-    assert found["settings"]["entries"] == 20000
-    assert 0 < found["ready_s"] == found["starts"][0]["seconds"] < 60
-    assert 164 * 20000 < found["disk_bytes_an_entry"] * 20000 < 300e6
-    assert found["starts"][0]["resident_bytes"] > 10e6
-    assert found["processor_us_an_entry_last"] > 1
-
-
-@pytest.mark.more
-def test_idle_reports_the_usage_of_each_process_and_cleans_up(folder: Path) -> None:
-    span = ("--seconds", "0.5", "--warmup", "0", "-o", "json")
-    result = _bench(folder, "idle", *SHAPE, *span)
-    assert result.returncode == 0, (result.stdout, result.stderr)
-    assert list(folder.iterdir()) == []
-    found = json.loads(result.stdout)
-    names = [each["process"] for each in found["processes"]]
-    assert names == ["storage-1", "storage-2", "sequencer-1", "archiver-1", "corfu dev"]
-    assert 0 < found["all"]["processor_percent"] < 100 * len(names)
-    assert found["all"]["wakeups_per_s"] > 0
 
 
 @pytest.mark.more
@@ -343,7 +262,7 @@ def test_client_that_dies_is_one_line_and_status_1(running: Dev, folder: Path) -
     ("arguments", "created"),
     [
         (("append", *SHAPE, "--seconds", "60"), "*/cluster.json"),
-        (("restart",), "*/filled"),
+        (("disk", "--seconds", "60"), "*/*/file-0"),
     ],
 )
 def test_sigterm_stops_its_own_cluster_and_removes_it(folder, arguments, created):
@@ -382,51 +301,7 @@ def test_unreachable_cluster_is_one_line_and_status_3(folder: Path) -> None:
     assert "no replica answers at 127.0.0.1:9" in complaint(result)
 
 
-TURNS = ("--serial", "--copies", "1", "--seconds", "0.2", "-o", "json")
-
-
-@pytest.mark.more
-def test_keys_compares_two_clusters_in_turns(tmp_path):
-    found = _measured(tmp_path, "keys", "--rounds", "2", *TURNS)
-    assert [row["what"] for row in found["results"]] == ["without keys", "with keys"]
-    assert [len(row["rates"]) for row in found["results"]] == [2, 2]
-    assert 0.1 < found["ratios"]["p50 with keys against without"] < 10
-
-
-@pytest.mark.more
-def test_appends_continue_under_every_kind_of_junk(tmp_path):
-    found = _measured(tmp_path, "flood", "--rounds", "1", "--rate", "20000", *TURNS)
-    assert len(found["results"]) == 2 + 4 * 2
-    assert found["ratios"]["junk sent against --rate, at least"] > 0.2
-
-
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["mixed", "tokens"])
+@pytest.mark.parametrize("name", ["follow", "tokens"])
 def test_own_cluster_may_require_keys(tmp_path, name):
     assert _measured(tmp_path, name, "--require-keys", *SHAPE, *SHORT)["target"]["sealed"]
-
-
-@pytest.mark.more
-def test_cli_benchmark_measures_append_and_read(tmp_path: Path) -> None:
-    result = _bench(tmp_path, "cli", *SHAPE, "--lines", "5000", "--rounds", "1", "-o", "json")
-    assert (result.returncode, result.stderr) == (0, b"")
-    rates = json.loads(result.stdout)["lines_per_s"]
-    assert list(rates) == ["append", "read_stream", "read_log"]
-    assert min(rates.values()) > 0
-    assert list(tmp_path.iterdir()) == []
-
-
-@pytest.mark.more
-def test_large_measures_one_writer_and_several(running: Dev) -> None:
-    sizes = "--size", 2_000_000, "--records", 2, "--writers", 2
-    results = json_of(None, "bench", "large", "--cluster", running.cluster, *sizes)["results"]
-    assert list(results) == ["1", "2"]
-    assert all(max(figures.values()) > 0 for figures in results.values())
-
-
-@pytest.mark.more
-def test_producer_compares_each_option_with_none(tmp_path: Path) -> None:
-    sizes = "--records", 2000, "--rounds", 1
-    bare, *others = json_of(None, "bench", "producer", *SHAPE, "--data", tmp_path, *sizes)["rows"]
-    assert bare["ratio"] == pytest.approx(1)
-    assert min(each["entries"] for each in others) > 0

@@ -7,7 +7,6 @@ import json
 import signal
 import subprocess
 import time
-from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -20,7 +19,6 @@ from corfu.tools.lab.bench.peers.nats import SYNC_VERSION_MIN
 from corfu.tools.lab.bench.peers.processes import find_program, server_version
 from corfu.tools.lab.bench.peers.registry import CONTENDERS
 from corfu.tools.lab.bench.peers.runner import run_client
-from corfu.tools.lab.bench.shared_workloads import WORKLOADS
 from corfu.types import SyncMode
 from tests.integration.running import (
     COMMAND_S_MAX,
@@ -42,19 +40,6 @@ def require(peer: str) -> None:
         pytest.skip(reason)
 
 
-@pytest.fixture
-def kafka() -> Iterator[str]:
-    """librdkafka's in-process mock brokers, which create a topic on the first write."""
-    require("kafka")
-    from confluent_kafka import Producer
-
-    holder = Producer({"bootstrap.servers": "none", "test.mock.num.brokers": 3, "log_level": 0})
-    broker = next(iter(holder.list_topics(timeout=DEADLINE_S).brokers.values()))
-    yield f"{broker.host}:{broker.port}"
-    # The mock brokers run only while this producer exists.
-    holder.flush(0)
-
-
 def in_flight(trial):
     """Estimate the number of records in flight."""
     return trial.records_per_s * trial.value("p50") / 1e6
@@ -74,7 +59,7 @@ async def measure(peer, setup, folder, works, seconds=0.5):
 
 async def measure_all_workloads(peer, setup, folder):
     """Run the basic workloads against a peer, and return its durability description."""
-    found, durability = await measure(peer, setup, folder, ("read", "producer", "serial"))
+    found, durability = await measure(peer, setup, folder, ("backlog", "producer", "serial"))
     read, produced, serial = found
     assert read.records > 0
     # By Little's law this holds under any machine load: many records in flight, or one.
@@ -84,10 +69,10 @@ async def measure_all_workloads(peer, setup, folder):
     return durability
 
 
-async def test_corfu_many_appends_whole_entries(tmp_path: Path) -> None:
-    (trial,), _ = await measure("corfu-many", Setup(), tmp_path, ["producer"])
-    # Each call, timed once, appends 560 records of 100 bytes.
-    assert trial.records == 560 * trial.latency_us["count"] > 0
+@pytest.mark.parametrize("peer", ["corfu", "gateway"])
+async def test_own_contenders_run_the_basic_workloads(tmp_path, peer):
+    require(peer)
+    assert "1 chain of 3 units" in await measure_all_workloads(peer, Setup(), tmp_path)
 
 
 @pytest.mark.long
@@ -117,53 +102,13 @@ async def test_nats_peer_is_measured_in_the_mode_that_it_names(
     assert len(_found(tmp_path, "nats-*/jetstream/*/streams/bench")) == 3
 
 
-@pytest.mark.parametrize("sync", SyncMode)
-async def test_redis_peer_is_measured_in_the_mode_that_it_names(
-    tmp_path: Path, sync: SyncMode
-) -> None:
-    require("redis")
-    durability = await measure_all_workloads("redis", Setup(sync=sync), tmp_path)
-    assert f"appendfsync {'always' if sync is SyncMode.ALWAYS else 'everysec'}," in durability
-    assert sum(path.stat().st_size for path in _found(tmp_path, "appendonlydir/*")) > 10_000
-
-
 def _found(folder: Path, pattern: str) -> list[Path]:
     return sorted(folder.glob(pattern))
-
-
-async def test_kafka_peer_is_measured_on_a_topic_that_is_named(tmp_path: Path, kafka: str) -> None:
-    setup = Setup(kafka=kafka, kafka_topic="logs")
-    durability = await measure_all_workloads("kafka", setup, tmp_path)
-    # There is no order across the topic's four partitions, so one gets all the records.
-    from confluent_kafka import Consumer, TopicPartition
-
-    consumer = Consumer({"bootstrap.servers": kafka, "group.id": "test", "log_level": 0})
-    others = [TopicPartition("logs", number) for number in range(1, 4)]
-    assert all(consumer.get_watermark_offsets(each, timeout=DEADLINE_S)[1] == 0 for each in others)
-    consumer.close()
-    assert durability.startswith(f"brokers at {kafka}, topic logs as it is, acks=all")
 
 
 async def test_failed_client_reports_the_reason_in_one_line() -> None:
     with pytest.raises(PeerError, match=r"^its client exited with status 1: UsageError: [^\n]+$"):
         await run_client(PeerJob(peer="corfu", target={"cluster": "nowhere"}))
-
-
-# On a busy machine, this has failed with "nats: timeout". The cause is unknown.
-@pytest.mark.long
-def test_shared_compares_every_workload_with_nats_and_leaves_nothing(tmp_path):
-    require("nats")
-    sizes = "--megabytes=1", "--keys=20", "--rows=20", "--rounds=1", "--seconds=0.1"
-    argv = command("bench", "shared", *sizes, "--data", str(tmp_path), "-o", "json")
-    result = subprocess.run(
-        argv, capture_output=True, env=environment(None), timeout=COMMAND_S_MAX, check=False
-    )
-    assert result.returncode == 0, result.stderr.decode()
-    rows = json.loads(result.stdout)["results"]
-    for work in WORKLOADS:
-        ours, theirs, ratio = (row["value"] for row in rows if row["work"] == work)
-        assert 0 < ratio == pytest.approx(ours / theirs)
-    assert not list(tmp_path.iterdir())
 
 
 def test_compare_with_nats_prints_ratios_and_leaves_nothing(tmp_path: Path) -> None:
@@ -179,7 +124,6 @@ def test_compare_with_nats_prints_ratios_and_leaves_nothing(tmp_path: Path) -> N
     )
     assert result.returncode == 0, result.stderr.decode()
     found = json.loads(result.stdout)
-    # `corfu-many` has no serial work, so its servers are not even started.
     assert [each["contender"] for each in found["trials"]] == ["corfu", "nats"]
     assert [each["name"] for each in found["contenders"]] == ["corfu", "nats"]
     mine, theirs = (each["latency_us"]["p50"] for each in found["trials"])
@@ -213,7 +157,7 @@ def test_compare_that_is_interrupted_reports_the_rounds_so_far(tmp_path: Path) -
         process.wait()
     assert process.returncode == 130
     lines = output.decode().splitlines()
-    assert [line.count(" (") for line in lines[1:4]] == [1, 1, 0], "ratios of corfu and corfu-many"
+    assert [line.count(" (") for line in lines[1:3]] == [1, 0], "only corfu has a ratio"
     assert lines[-1].startswith("load")
     wait_until_gone(children)
     assert list(tmp_path.iterdir()) == []
@@ -230,35 +174,35 @@ def _children(pid: int) -> list[int]:
 
 
 def test_peer_that_is_named_and_missing_is_an_error(tmp_path: Path) -> None:
-    # Use an empty folder as PATH, so that `redis-server` is not found.
+    # Use an empty folder as PATH, so that `nats-server` is not found.
     result = subprocess.run(
-        command("bench", "compare", "--with", "redis"),
+        command("bench", "compare", "--with", "nats"),
         capture_output=True,
         env={**environment(None), "PATH": str(tmp_path)},
         timeout=DEADLINE_S,
         check=False,
     )
-    assert complaint(result) == "corfu: cannot compare with redis: no redis-server in PATH"
+    assert complaint(result).startswith("corfu: cannot compare with nats: no nats-server in PATH")
     assert result.returncode == 5
 
 
 @pytest.mark.parametrize(
     ("arguments", "output"),
     [
-        (("--with", "kafka"), "--with kafka needs --kafka HOST:PORT or --libs DIR"),
-        (("--with", "pulsar"), "unknown --with value 'pulsar': expected one of nats, redis, kafka"),
+        (("--with", "kafka"), "--with kafka needs --libs DIR"),
+        (("--with", "pulsar"), "unknown --with value 'pulsar': expected one of nats, kafka"),
         (
             ("--with", "nats", "--work", "mixed"),
-            "unknown --work value 'mixed': expected one of producer, serial, read, backlog, "
+            "unknown --work value 'mixed': expected one of producer, serial, backlog, "
             "everyday, group, latency, serial-fsync, producer-fsync, parallel, parallel-latency",
         ),
         (
             ("--with", "nats", "--size", "1k"),
-            "invalid --size '1k': expected byte counts separated by commas",
+            "invalid --size '1k': expected numbers from 1 to 1,000,000, separated by commas",
         ),
         (
             ("--with", "nats", "--size", "0"),
-            "--size 0 is out of range: expected 1 to 1,000,000 bytes",
+            "invalid --size '0': expected numbers from 1 to 1,000,000, separated by commas",
         ),
     ],
 )

@@ -1,4 +1,4 @@
-"""`corfu bench network` and `scale` with emulated hosts on this machine."""
+"""`corfu bench network` with emulated hosts on this machine."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from corfu.tools.lab.bench import comparison
 from corfu.tools.lab.bench.emulated_hosts import unavailable_reason
 from corfu.tools.lab.bench.peers.base import Setup
 from corfu.tools.lab.bench.trials import Case, run_trial
-from tests.integration.running import command, complaint, corfu, environment, json_of
+from tests.integration.running import command, complaint, corfu, environment
 
 pytestmark = [
     pytest.mark.processes,
@@ -76,37 +76,3 @@ async def test_comparison_sends_large_records_to_three_hosts(name, tmp_path, mon
 
 def namespace_of(pid):
     return Path(f"/proc/{pid}/ns/net").readlink()
-
-
-@pytest.mark.parametrize("options", [("--with", "redis"), ("--kafka", "127.0.0.1:1")])
-def test_compare_refuses_peers_that_cannot_run_on_emulated_hosts(options):
-    result = corfu("bench", "compare", "--emulate-hosts", *options)
-    assert result.returncode == 2
-    assert "--emulate-hosts cannot be used with" in complaint(result)
-
-
-def test_short_run_of_scale_measures_both_workloads(tmp_path):
-    options = "--chains", "1", "--link", "1", "--seconds", "2", "--warmup", "0.5"
-    points = json_of(None, "bench", "scale", *options, "--data", tmp_path, seconds=280)["points"]
-    assert [each["work"] for each in points] == ["producer", "backlog"]
-    assert all(each["link_share"] > 0 for each in points)
-
-
-@pytest.mark.long
-@pytest.mark.timeout(420)
-@pytest.mark.parametrize("more", [(), ("--emulate",)])
-def test_scale_limits_each_unit_and_leaves_no_host(tmp_path, more):
-    options = ("--chains", "1,2", "--link", "1", "--seconds", "2", "--data", str(tmp_path))
-    result = subprocess.run(
-        command("bench", "scale", *options, *more, "-o", "json"),
-        capture_output=True, env=environment(None), timeout=400, check=True,
-    )  # fmt: skip
-    points = json.loads(result.stdout)["points"]
-    assert [(each["work"], each["chains"]) for each in points] == [
-        (work, chains) for work in ("producer", "backlog") for chains in (1, 2)
-    ]
-    # Without a limit the share would be about 50. A busy machine can only lower it.
-    assert all(0 < each["link_share"] <= 1 for each in points)
-    listed = subprocess.run(["ip", "netns", "list"], capture_output=True, text=True, check=True)
-    assert "corfu-bench-" not in listed.stdout
-    assert list(tmp_path.iterdir()) == []

@@ -199,16 +199,3 @@ def test_member_whose_handler_fails_after_an_interrupt_leaves_its_group(cluster)
     )
     assert ended.returncode == -signal.SIGINT, ended.stderr
     assert not running.json_of(cluster, "group", "show", "failing")["members"]
-
-
-def test_bench_group_measures_the_speed_of_a_member(cluster):
-    options = "--case", "speed", "--records", "1000"
-    results = running.json_of(cluster, "bench", "group", *options)["results"]
-    assert results["speed"]["loop_records_per_s"] > 0
-
-
-def test_bench_group_moves_keys_and_finds_no_fault(cluster):
-    options = "--case", "speed,grow", "--records", "1000"
-    results = running.json_of(cluster, "bench", "group", *options)["results"]
-    assert results["speed"]["loop_records_per_s"] > 0
-    assert 400 < results["grow"]["moved_keys"] < 600

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import json
 import os
 import shutil
 import signal
@@ -216,11 +215,3 @@ def test_example_runs_boto3_and_the_aws_cli(site):
     argv = "sh", str(Path(ROOT, "examples/kinesis/run.sh"))
     said = subprocess.check_output(argv, env=environment(site.cluster) | own, text=True)
     assert said.split()[-2:] == ["total", "2001"]
-
-
-def test_benchmark_gives_a_figure_for_each_goal_of_the_gateway_alone(tmp_path):
-    short = "--records", "2000", "--calls", "10", "--sync", "os", "-o", "json"
-    done = running.corfu("bench", "kinesis", *short, *running.SMALL, "--data", str(tmp_path))
-    assert done.returncode == 0, done.stderr
-    judged = {each["work"] for each in json.loads(done.stdout)["results"] if each["goal"]}
-    assert judged == {"put_records", "get_records", "subscribe"}

@@ -5,24 +5,34 @@ Run `npm install kinesalite`, and set KINESALITE to the folder of the package.
 
 import asyncio
 import base64
+import contextlib
 import json
 import os
 import re
 from http.client import HTTPConnection
-from pathlib import Path
 
 import pytest
 
-from corfu.tools.lab.bench.kinesis_workloads import REQUEST_HEADERS, kinesis_servers
-from corfu.tools.lab.bench.target import ClusterSpec
+from corfu.tools.lab.bench.peers.processes import PeerProcess, free_ports, wait_until
 from corfu.types import SyncMode
-from tests.integration.running import DEADLINE_S
+from tests.integration.running import DEADLINE_S, local_cluster
 
 pytestmark = [
     pytest.mark.processes,
     pytest.mark.more,
     pytest.mark.skipif("KINESALITE" not in os.environ, reason="needs kinesalite"),
 ]
+
+REQUEST_HEADERS = {
+    "host": "test",
+    "content-type": "application/x-amz-json-1.1",
+    "x-amz-date": "20200101T000000Z",
+    "authorization": "AWS4-HMAC-SHA256 Credential=test/20200101/us-east-1/kinesis/aws4_request, "
+    "SignedHeaders=host, Signature=0",
+}
+"""kinesalite demands the form of a signature. Neither server verifies it."""
+
+KINESALITE = "require(process.argv[1])({createStreamMs: 0, shardLimit: 100}).listen(%d, '%s')"
 
 S, MISSING = {"StreamName": "s"}, {"StreamName": "missing"}
 RECORD = {"PartitionKey": "k", "Data": "eA=="}
@@ -116,11 +126,26 @@ def outcomes(port):
 
 
 async def test_statuses_and_error_types_agree_with_kinesalite(tmp_path):
-    spec = ClusterSpec(
-        cluster=None, sequencers=1, chains=1, replicas=1, sync=SyncMode.OS, parent=tmp_path
-    )
-    async with kinesis_servers(spec, Path(os.environ["KINESALITE"]), lambda _: None) as servers:
-        ours, theirs = [await asyncio.to_thread(outcomes, each.port) for each in servers]
+    (port,) = free_ports(1)
+
+    async def is_listening():
+        with contextlib.suppress(ConnectionError):
+            (await asyncio.open_connection("127.0.0.1", port))[1].close()
+            return True
+        return False
+
+    shape = {"sequencers": 1, "chains": 1, "replicas": 1, "sync": SyncMode.OS}
+    async with (
+        local_cluster(tmp_path / "cluster", kinesis_gateways=1, **shape) as cluster,
+        contextlib.AsyncExitStack() as stack,
+    ):
+        argv = ["node", "-e", KINESALITE % (port, "127.0.0.1"), os.environ["KINESALITE"]]
+        process = PeerProcess("kinesalite", argv, tmp_path, stack)
+        await wait_until(is_listening, [process], "kinesalite is not ready")
+        (gateway,) = (each for each in cluster.programs() if each.name.startswith("kinesis"))
+        ours, theirs = [
+            await asyncio.to_thread(outcomes, each) for each in (gateway.address.port, port)
+        ]
     assert len(ours) > 200
     different = {name: (ours[name], theirs[name]) for name in ours if ours[name] != theirs[name]}
     assert all(OLDER_MODEL.search(name) for name in different), different

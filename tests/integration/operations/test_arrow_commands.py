@@ -1,17 +1,16 @@
-"""`corfu read -o parquet` and `corfu bench arrow` on a real cluster."""
-
-import json
+"""`corfu read -o parquet` on a real cluster."""
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from corfu import sync
 from tests.integration.running import corfu
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
-def test_parquet_has_the_selected_records_of_the_benchmark(shared_cluster, tmp_path):
+def test_parquet_has_the_selected_records(shared_cluster, tmp_path):
     path = tmp_path / "all.parquet"
 
     def output_of(*arguments):
@@ -19,7 +18,11 @@ def test_parquet_has_the_selected_records_of_the_benchmark(shared_cluster, tmp_p
         assert done.returncode == 0, done.stderr
         return done.stdout
 
-    report = output_of("bench", "arrow", "--records", "5000", "--rounds", "1", "-o", "json")
+    with sync.connect(shared_cluster.cluster) as log:
+        events = log.stream("events")
+        for first in range(0, 5000, 500):
+            numbers = range(first, first + 500)
+            events.append_many([events.record(b"%100d" % n, key=b"%d" % n) for n in numbers])
     output_of("read", "-o", "parquet", "--file", str(path))
     with pq.ParquetFile(path) as file:
         table = file.read(["stream", "key", "data"])
@@ -27,6 +30,5 @@ def test_parquet_has_the_selected_records_of_the_benchmark(shared_cluster, tmp_p
     last = output_of(
         "read", "-o", "parquet", "--stream", stream, "--last", "3", "--follow", "-n", "2"
     )
-    assert min(json.loads(report)["records_per_s"].values()) > 0
     assert table.num_rows == 5000
     assert pq.ParquetFile(pa.BufferReader(last)).read(table.column_names) == table.slice(4997, 2)

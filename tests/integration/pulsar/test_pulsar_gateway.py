@@ -2,7 +2,6 @@
 
 import contextlib
 import http.client
-import json
 import signal
 import socket
 import ssl
@@ -143,10 +142,3 @@ def test_cluster_with_keys_serves_a_tenant_over_tls_and_stops_on_sigterm(tmp_pat
             process.send_signal(signal.SIGTERM)
             assert process.wait(DEADLINE_S) == 0
         assert url not in cluster.with_key("admin", "status").stdout.decode()
-
-
-def test_benchmark_gives_a_figure_for_each_workload_of_the_gateway_alone(tmp_path):
-    short = "--records", "1000", "--sends", "10", "--rounds", "1", "--warmup", "0", "-o", "json"
-    done = running.corfu("bench", "pulsar", *short, *running.SMALL, "--data", str(tmp_path))
-    assert done.returncode == 0, done.stderr
-    assert len({each["work"] for each in json.loads(done.stdout)["results"]}) == 6

@@ -15,7 +15,6 @@ from tests.integration.running import (
     SMALL_SHAPE,
     attempt,
     complaint,
-    corfu,
     environment,
     local_cluster,
     run,
@@ -161,11 +160,3 @@ async def test_workers_need_a_writer_key_and_allow_a_retention_of_the_log(tmp_pa
             await log.queue("new", streams=["jobs"]).__aenter__()
             async with log.queue("q", streams=["jobs"]) as queue:
                 assert (await anext(queue)).data == b"job" * 1000
-
-
-def test_benchmark_reports_each_workload(tmp_path):
-    options = "--chains 1 --copies 1 --sync os --jobs 2000 --longest-ms 100 -o json"
-    result = corfu("bench", "queue", "--data", str(tmp_path), *options.split())
-    rates = [row for row in json.loads(result.stdout)["results"] if row["figure"] == "jobs_per_s"]
-    assert [row["work"] for row in rates if row["value"] > 0] == ["async", "blocking", "retries"]
-    assert json.loads(result.stdout)["results"][-1]["figure"] == "time_ratio"

@@ -124,7 +124,7 @@ async def delete_beside_an_older_record(scenario):
 @archive_test(gateways=1)
 async def test_commands_find_the_older_record_of_another_partition(scenario, monkeypatch):
     log = await delete_beside_an_older_record(scenario)
-    (kept,), tail, scanner = await read(log, "t"), await log.tail(), log.internals.scanner
+    (kept,), scanner = await read(log, "t"), log.internals.scanner
     counted = await stream_command._count(log, "t", 0)
     assert counted["records"] == 1
     assert (await stream_command._last(log, "t", 0))["last"] == counted["last"]
@@ -135,8 +135,7 @@ async def test_commands_find_the_older_record_of_another_partition(scenario, mon
 
     monkeypatch.setattr(scanner, "stream_batches", overtaken_once)
     assert await stream_command._count(log, "t", 0) == counted
-    monkeypatch.setattr(scanner, "stream_batches", overtaken_once)
-    assert await reading.place_before(log, tail, 1, "raise", ["t"]) == kept.position
+    assert await reading.last_place(log, 1, "raise", ["t"]) == kept.position
 
 
 @pytest.mark.rule("jobs-hold-retention")

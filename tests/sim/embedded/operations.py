@@ -7,6 +7,7 @@ operation names an offset by the number of an earlier append.
 import asyncio
 import random
 import re
+from contextlib import aclosing
 from typing import NamedTuple
 
 import corfu
@@ -85,6 +86,7 @@ def operations(seed, count):
         "put": (2, lambda: (table(), key(), rng.choice((next(values), next(values), None)))),
         "put_all": (1, lambda: (table(), {each: next(values) for each in KEYS})),
         "rows": (2, lambda: (table(), key())),
+        "watch": (1, lambda: (table(), key(), next(values))),
         "transact": (2, lambda: (table(), stream(), key(), next(values))),
         "consume": (4, lambda: (*consumer(GROUPS), rng.choice(("raise", "raise", "skip")))),
         "project": (2, lambda: (*consumer(PROJECTIONS), rng.choice(TABLES), rng.choice((0, 3)))),
@@ -96,6 +98,7 @@ def operations(seed, count):
         "drop_group": (1, lambda: (rng.choice((*GROUPS, *PROJECTIONS, "q.queue")),)),
         "drop_queue": (1, lambda: (rng.choice(QUEUES),)),
         "drop_table": (1, lambda: (table(),)),
+        "expire": (0.3, lambda: (table(), key(), next(values))),
         "retain": (1, lambda: (stream(), rng.choice(POLICIES))),
         "trim_stream": (1, lambda: (stream(), mark())),
         "trim_log": (1, lambda: (mark(),)),
@@ -207,6 +210,8 @@ class Session:
             seen.append((record.key, record.data))
 
     async def last(self, log, seen, name, key):
+        for count in (0, 3, 1000):
+            seen.append([fields(each) for each in await log.stream(name).last(count, key=key)])
         return (record := await log.stream(name).last(key=key)) and fields(record)
 
     async def read(self, log, seen, number):
@@ -233,11 +238,27 @@ class Session:
             await log.table(name).put(*row)
 
     async def rows(self, log, seen, name, key):
-        return await log.table(name).get(key), await log.table(name).items()
+        table, keys = log.table(name), ["k0", key, "k1", "k2", "missing"]
+        values = await table.get(key), await table.get_many(keys)
+        return *values, await table.items(), await table.items(key)
+
+    async def watch(self, log, seen, name, key, value):
+        """Watch a table and a row, each up to the end of its present rows, and then one change."""
+        for prefix in ("", key):
+            async with aclosing(log.table(name).watch(prefix, mark_loaded=True)) as changes:
+                loaded = {}
+                while (change := await anext(changes)) is not None:
+                    loaded[change.key] = change.value
+                await self.put(log, seen, name, key, value + prefix)
+                present = sorted(row for row in loaded.items() if row[1] is not None)
+                seen.append((present, tuple(await anext(changes))))
 
     async def transact(self, log, seen, table, stream, key, value):
         async def change(tx):
-            row = await tx.get(log.table(table), key)
+            row = (
+                await tx.get(log.table(table), key),
+                await tx.get_many(log.table(table), ["k0", "k1"]),
+            )
             history = await tx.scan(stream, key=key)
             tx.put(log.table(table), key, value)
             tx.append(stream, value, key=key)
@@ -264,8 +285,8 @@ class Session:
             tx.put(totals, "k0", await tx.get(totals, "k0", b"") + record.data)
 
         async def add_all(tx, records):
-            for record in records:
-                await add(tx, record)
+            old, _ = await tx.get_many(totals, ["k0", "missing"], b"")
+            tx.put(totals, "k0", old + b"".join([each.data for each in records]))
 
         options = {"start": self._offset(start), "idle_timeout": IDLE_S}
         async with log.group(name, streams=streams, **options) as member:
@@ -307,6 +328,15 @@ class Session:
 
     async def drop_table(self, log, seen, name):
         await log.table(name).drop()
+
+    async def expire(self, log, seen, name, key, value):
+        """Let all rows but one expire. A cluster may notice their age 25 s late."""
+        await asyncio.sleep(40)
+        await self.put(log, seen, name, key, value)
+        await log.table(name).retain(time=30)
+        await asyncio.sleep(22)
+        await log.table(name).retain()
+        return await log.table(name).items()
 
     async def retain(self, log, seen, name, policy):
         await log.stream(name).retain(**policy)

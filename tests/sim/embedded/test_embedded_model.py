@@ -87,3 +87,36 @@ def test_erased_job_holds_back_a_trim_in_both_logs(failure):
         Operation("replay", 1, ("q",)),
     ]
     assert first_difference(steps, 1) is None
+
+
+@pytest.mark.more
+def test_rows_of_batches_and_concurrent_puts_expire_in_both_logs():
+    steps = [
+        Operation("append", 0, ([("a", f"v{number}", "k0") for number in range(5)],)),
+        Operation("put_all", 0, ("t", {"k1": "v5", "k2": "v6"})),
+        Operation("project", 1, ("p", ("a",), None, "t", 3)),
+        Operation("expire", 0, ("t", "k1", "v7")),
+        Operation("scan", 1, ("t", None, None)),
+    ]
+    outcomes = on_embedded_log(steps, 1)
+    assert outcomes[3][1] == [(b"k1", b"v7")]
+    assert on_cluster(steps, 1) == outcomes
+
+
+@pytest.mark.more
+def test_reads_of_several_rows_and_records_are_equal_in_both_logs():
+    steps = [
+        Operation("watch", 0, ("t", "k1", "v0")),
+        Operation("append", 0, ([("a", f"v{number}", "k0") for number in range(1, 6)],)),
+        Operation("put", 0, ("t", "k2", "v6")),
+        Operation("purge", 0, (None,)),
+        Operation("rows", 1, ("t", "k2")),
+        Operation("last", 1, ("a", "k0")),
+        Operation("watch", 1, ("t", "k0", "v7")),
+    ]
+    outcomes = on_embedded_log(steps, 1)
+    assert outcomes[0][0][0] == ([], (b"k1", b"v0"))
+    assert outcomes[4][1][1] == [None, b"v6", b"v0k1", b"v6", None]
+    assert [len(records) for records in outcomes[5][0]] == [0, 3, 5]
+    assert outcomes[6][0][0] == ([(b"k1", b"v0k1"), (b"k2", b"v6")], (b"k0", b"v7"))
+    assert on_cluster(steps, 1) == outcomes

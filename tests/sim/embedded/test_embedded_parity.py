@@ -195,6 +195,16 @@ async def test_trim_preserves_tables_unless_it_is_forced(place, log):
 
 
 @on_both
+async def test_table_with_a_policy_holds_no_offset_before_its_creation(place, log):
+    await log.stream("s").append("before")
+    await asyncio.sleep(3)
+    await log.table("t").retain(time=3600)
+    await log.trim(corfu.LATEST)
+    with pytest.raises(corfu.TrimmedError, match="the log begins at"):
+        await read(await place.log(), "s", start=0)
+
+
+@on_both
 async def test_only_an_earlier_group_notices_a_stream_trim(place, log):
     async def first(group, **options):
         async with log.group(group, streams=["s"], **options) as member:

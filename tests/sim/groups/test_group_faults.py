@@ -125,5 +125,5 @@ async def test_member_that_receives_nothing_loses_its_slots(world):
 
 def test_simulate_replicas_whose_directories_differ_are_detected(monkeypatch):
     ids = count(1)
-    monkeypatch.setattr(Directory, "new_id", lambda _: next(ids))
+    monkeypatch.setattr(Directory, "new_id", lambda _, **_options: next(ids))
     assert "directories of replica" in simulate(0, sim_options(streams=True)).problem

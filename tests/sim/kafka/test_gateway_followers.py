@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from corfu.api.backend import FollowerHandle
-from corfu.client.reads import followers, shared_scan
+from corfu.client.reads import follower_index, followers
 from corfu.errors import ConflictError
 from corfu.formats.labels import RUNS_MAX
 from corfu.formats.token_streams import streams_of_headers
@@ -113,14 +113,14 @@ async def test_large_and_interleaved_appends_wake_only_their_streams(world):
 @kinesis_test()
 async def test_unreadable_entry_fails_only_the_follower_of_its_stream(world, monkeypatch):
     readers = await Readers().start(world, ["good", "bad"])
-    log, real = readers.log, shared_scan.streams_of_headers
+    log, real = readers.log, follower_index.streams_of_headers
 
     def failing(headers, codec):
         if log.directory.known["bad"] in (streams := real(headers, codec)):
             raise ConflictError("unreadable")
         return streams
 
-    monkeypatch.setattr(shared_scan, "streams_of_headers", failing)
+    monkeypatch.setattr(follower_index, "streams_of_headers", failing)
     for name in ("bad", "good"):
         await log.stream(name).append(b"x")
     with pytest.raises(ConflictError):

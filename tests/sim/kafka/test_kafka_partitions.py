@@ -350,8 +350,9 @@ async def test_compressed_native_entry_of_several_streams_is_packed_by_partition
     ]
     assert len({each.offset for each in await log.append_many(records)}) == 1
     await scenario.leader("t")
+    shape = log.directory.placements["t"]
     for number in range(4):
-        own = [row for row in rows if partition_of(slot_of(row[0]), 4) == number]
+        own = [row for row in rows if partition_of(slot_of(row[0], shape), 4) == number]
         got = await consume(scenario, partition=number)
         assert [
             (each.offset, each.key, each.value, each.headers, each.timestamp) for each in got

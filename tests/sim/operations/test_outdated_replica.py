@@ -112,10 +112,15 @@ async def test_crash_just_after_the_first_addition_stops_nothing(world):
 
 @pytest.mark.rule("units-know-no-more")
 @pytest.mark.parametrize(("wait_s", "evidence"), [(0, "unassigned stream id"), (5, "is closed")])
+@pytest.mark.parametrize("has_gateways", [False, True])
 @scenario_test(replicas=1, chains=2)
-async def test_copy_from_the_current_epoch_assigns_no_stream_id_again(world, wait_s, evidence):
+async def test_copy_from_the_current_epoch_assigns_no_stream_id_again(
+    world, wait_s, evidence, has_gateways
+):
     first, log = world.replica(1), await world.log()
     await log.stream("first").append(b"first")
+    if has_gateways:
+        await log.directory.open_gateways(log.internals.deadline(None))
     folder = first.disk.copy()
     await log.stream("orders").append(b"order")
     orders = first.process.core.directory.stream_id("orders")
@@ -129,6 +134,18 @@ async def test_copy_from_the_current_epoch_assigns_no_stream_id_again(world, wai
     await recover(world, first)
     await (await world.log()).stream("payments").append(b"payment")
     assert first.process.core.directory.stream_id("payments") > orders
+
+
+@scenario_test(replicas=1)
+async def test_recovery_skips_the_first_id_with_javas_hash_although_it_has_no_entry(world):
+    first, log = world.replica(1), await world.log()
+    await log.directory.open_gateways(log.internals.deadline(None))
+    folder = first.disk.copy()
+    await log.stream("orders").create()
+    start_from(world, first, folder)
+    await recover(world, first)
+    await (await world.log()).stream("payments").create()
+    assert first.process.core.directory.stream_id("payments") > log.directory.known["orders"]
 
 
 @pytest.mark.rule("units-know-no-more")

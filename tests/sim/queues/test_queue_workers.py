@@ -1,12 +1,12 @@
 """How the workers of a queue share its jobs, and `WorkQueue.run`, in a simulated cluster."""
 
 import asyncio
+import random
 from collections import Counter
 from contextlib import suppress
 
 import pytest
 
-from corfu.tools.lab.bench.queue_mixed import job_seconds, run_in_memory
 from tests.sim.archive.cluster import archive_test
 from tests.sim.frozen import hold_the_gil, start_process
 from tests.sim.queues.workers import ack_all, letters_of, with_jobs, worker
@@ -20,7 +20,11 @@ short_lease_test = archive_test(archivers=0, members=1)
 @pytest.mark.rule("queue-claim-before-delivery")
 @cluster_test
 async def test_eight_workers_are_nearly_as_fast_as_a_queue_in_memory(scenario):
-    seconds, ends = job_seconds(120, 10.0), {}
+    seconds, ends = [10 / 1000 ** (n / 119) for n in range(120)], {}
+    random.Random(0).shuffle(seconds)
+    in_memory = [0.0] * 8
+    for job_s in seconds:
+        in_memory[in_memory.index(min(in_memory))] += job_s
     log = await with_jobs(scenario, 0)
 
     async def handle(job):
@@ -33,11 +37,11 @@ async def test_eight_workers_are_nearly_as_fast_as_a_queue_in_memory(scenario):
 
     workers = asyncio.gather(*(work() for _ in range(8)))
     await asyncio.sleep(1)
-    began, in_memory = scenario.loop.time(), asyncio.create_task(run_in_memory(seconds, 8))
+    began = scenario.loop.time()
     await log.stream("jobs").append_many([b"%d" % n for n in range(len(seconds))])
     await workers
     assert len(ends) == len(seconds)
-    assert max(ends.values()) - began <= 1.15 * await in_memory
+    assert max(ends.values()) - began <= 1.15 * max(in_memory)
 
 
 @pytest.mark.rule("queue-prefetch-expires")

@@ -2,6 +2,7 @@
 
 import asyncio
 from itertools import count
+from random import Random
 
 import pytest
 
@@ -11,6 +12,7 @@ from corfu.client.settings import ClientSettings
 from corfu.cluster.goals import Goal, GoalKind
 from corfu.formats.batches import Codec
 from corfu.formats.entry import encode_entry
+from corfu.formats.filters import key_filter
 from corfu.formats.labels import Label, encode_headers, slot_of
 from corfu.tools.cli.data.reading import last_place
 from corfu.tools.console.records import records_json
@@ -41,6 +43,13 @@ def record_requests(log, delay_s=0.0):
 
     log.endpoint.ask = delayed
     return names
+
+
+async def check_indexed(log, name):
+    """Check that the units' index has no entry of a stream as a candidate for an absent key."""
+    only = key_filter([log.directory.known[name]], [b"absent"])
+    backend, deadline = log.internals.backend, log.internals.deadline(None)
+    assert (await backend.read_last(only, 0, await log.tail(), deadline)).value is None
 
 
 async def first_call(world, call):
@@ -111,7 +120,9 @@ async def test_aborted_and_open_kafka_transactions_are_not_read(scenario):
         if data != b"open":
             await producer.end(commits=data == b"committed")
     await asyncio.sleep(1)
-    records = await check_keys((await scenario.log()).stream(kafka_transactions.TOPIC))
+    log = await scenario.log()
+    records = await check_keys(log.stream(kafka_transactions.TOPIC))
+    await check_indexed(log, kafka_transactions.TOPIC)
     assert [(each.key, each.data) for each in records] == [(b"k", b"committed")]
 
 
@@ -120,7 +131,9 @@ async def test_aborted_and_open_kafka_transactions_are_not_read(scenario):
 async def test_pulsar_messages_are_read_by_their_partition_keys(gateway):
     await gateway.send([(b"a", b"1"), (b"b", b"2"), (b"a", b"3")])
     await gateway.send(b"4", partition_key=b"b", ordering_key=b"a")
-    records = await check_keys((await gateway.scenario.log()).stream(pulsar_clients.TOPIC))
+    log = await gateway.scenario.log()
+    records = await check_keys(log.stream(pulsar_clients.TOPIC))
+    await check_indexed(log, pulsar_clients.TOPIC)
     assert [each.key for each in records] == [b"a", b"b", b"a", b"b"]
 
 
@@ -134,6 +147,7 @@ async def test_kinesis_records_are_read_by_their_partition_keys(scenario):
         "PutRecord", StreamName="s", PartitionKey="a", Data=b"3", ExplicitHashKey=str(2**127)
     )
     records = await check_keys(log.stream("s"))
+    await check_indexed(log, "s")
     assert sorted(each.key.decode() for each in records) == ["a", "a", "ключ"]
 
 
@@ -242,10 +256,41 @@ def test_reads_by_key_do_not_transfer_the_history_of_a_hot_key():
             await writer.stream("s").append(b"%1000d" % number, key="hot")
         assert int((await stream.last(key="hot")).data) == 299
         assert reader.endpoint.counters().bytes_in < 30_000
+        assert [int(each.data) for each in await stream.last(3, key="hot")] == [297, 298, 299]
         assert (await stream.last(key="cold")).position == cold
         assert await last_place(reader, 1, "raise", ["s"], keys=[b"cold"]) == cold
         assert values(await records_json(reader, {"stream": "s", "key": "cold"})) == [b"cold"]
         assert reader.endpoint.counters().bytes_in < 30_000
+
+    run(steps)
+
+
+@pytest.mark.more
+@archive_test()
+async def test_last_records_do_not_transfer_the_evicted_history_before_them(scenario):
+    log, random = await scenario.archive_on(hot_s=3600), Random(0)
+    stream = log.stream("s")
+    places = [await stream.append(random.randbytes(3000), key=f"{n % 4}") for n in range(200)]
+    await scenario.run_archive(log)
+    reader = await scenario.log()
+    records = await reader.stream("s").last(5, key="0")
+    assert [each.position for each in records] == places[::4][-5:]
+    assert reader.internals.backend.archived_until > places[-1].offset
+    assert reader.endpoint.counters().bytes_in < 40_000
+
+
+@pytest.mark.more
+def test_kafka_batches_of_other_keys_are_not_transferred():
+    async def steps(_world, writer, reader):
+        await writer.stream("s").create()
+        own = writer.directory.known["s"]
+        for number in range(100):
+            rows = [(b"%d" % number, Random(number).randbytes(1000), (), 0)]
+            await writer.append_entry(entry_of((own, 0, rows), codec=Codec(number % 5)))
+        for key in (b"0", b"1", b"2", b"3", b"4"):
+            assert (await reader.stream("s").last(key=key)).key == key
+        assert len(await listed(reader.stream("s").scan(key="50"))) == 1
+        assert reader.endpoint.counters().bytes_in < 20_000
 
     run(steps)
 

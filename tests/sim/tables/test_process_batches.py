@@ -100,5 +100,7 @@ async def test_stop_commits_the_batch_in_progress(folder):
     async with log.group("g", streams=["in"]) as member:
         with pytest.raises(corfu.UsageError, match="size must be 1 or more"):
             await member.process_batches(handle, size=0)
+        with pytest.raises(corfu.UsageError, match=r"^the handler must be a function, not int"):
+            await member.process(5)
         await member.process_batches(handle, size=30)
     assert await data_of(log, "out") == inputs[:30]

@@ -12,7 +12,6 @@ from corfu.errors import UsageError
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.tools.lab.sim.machine.network import NetworkSettings
 from corfu.transactional import turns
-from corfu.transactional.row_cache import RowCache
 from tests.sim.archive.cluster import archive_test, read
 from tests.sim.tables.counters import increment, with_lock
 
@@ -118,20 +117,6 @@ async def test_members_that_read_slowly_keep_the_rate_of_one(scenario, monkeypat
     monkeypatch.setattr(ChainReader, "read_filtered", read_slowly)
     one, three = [await click_rate(scenario, n, 50, 2000, 3e-3) for n in (1, 3)]
     assert three >= 0.8 * one
-
-
-@cluster_test
-async def test_waiting_member_reads_the_commits_of_others(scenario, monkeypatch):
-    catch_up, advances = RowCache.catch_up, []
-
-    def record(cache, table):
-        before = table.rows.scanned_until
-        catch_up(cache, table)
-        table.scan.add_done_callback(lambda _: advances.append(table.rows.scanned_until > before))
-
-    monkeypatch.setattr(RowCache, "catch_up", record)
-    await click_rate(scenario, 3, 400, 4000, 2e-4)
-    assert any(advances)
 
 
 @cluster_test

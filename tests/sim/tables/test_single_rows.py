@@ -1,6 +1,7 @@
 """Reads of single rows through the row cache, in a simulated cluster."""
 
 import asyncio
+from collections import Counter
 from contextlib import nullcontext
 
 import pytest
@@ -13,7 +14,6 @@ from corfu.formats import conditions
 from corfu.keys import Role
 from corfu.messages import (
     MARK_KEYS_MAX,
-    GetStreamTokenIf,
     GetWriteMarks,
     Rejected,
     TableKeys,
@@ -21,9 +21,10 @@ from corfu.messages import (
 from corfu.sequencer import replica
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state import policies
-from corfu.transactional import row_cache, transaction_reads
+from corfu.transactional import transaction_reads
 from tests.sim.archive.cluster import archive_test
 from tests.sim.harness import before_next_call, calls_of
+from tests.sim.tables.rows import fill, hold_token
 
 pytestmark = pytest.mark.more
 
@@ -31,24 +32,13 @@ cluster_test = archive_test(archivers=0)
 SMALL_CACHE = ClientSettings(row_cache_bytes=600_000)
 
 
-async def fill(log, count=500, value="0"):
-    """Write more rows than a table has that is read as a whole."""
-    await log.transact(lambda tx: [tx.put(log.table("t"), str(n), value) for n in range(count)])
+def put_all(tx, table, numbers, value):
+    for number in numbers:
+        tx.put(table, str(number), value)
 
 
 async def increment(tx, table, key):
     tx.put(table, key, str(int(await tx.get(table, key, b"0")) + 1))
-
-
-async def hold_token(log, name, key):
-    """Take a token for a row, and never write it."""
-    cluster, id_ = log.internals.backend.cluster, log.internals.backend.guarded[name].id
-    hashes = conditions.Condition.always({id_: [key]}).hashes
-    request = GetStreamTokenIf(
-        log.endpoint.new_request(), cluster.layout.epoch, 1, 0, 0, 0, 0,
-        snapshot=0, reads=0, hashes=hashes, streams=(id_,),
-    )  # fmt: skip
-    return (await log.endpoint.ask(cluster.leader, request, 1)).offset
 
 
 async def restart_leader(scenario):
@@ -272,46 +262,50 @@ async def test_slow_writer_delays_neither_other_tables_nor_other_cached_rows(sce
         assert [await log.table(name).get("k") for name in "tu"] == [b"0", b"1"]
 
 
-@pytest.mark.rule("scan-extends-rows")
+@pytest.mark.parametrize("has_batches", [False, True])
+@pytest.mark.parametrize("rows", [0, 5000])
 @archive_test(archivers=0, client=SMALL_CACHE)
-async def test_process_needs_few_lookups_for_new_keys_of_a_table_beyond_its_cache(
-    scenario, monkeypatch
-):
-    monkeypatch.setattr(row_cache, "_EVICTED_LOOKUPS_WARNING", 5)
-    warnings = []
-    monkeypatch.setattr(row_cache.LOG, "warning", lambda text, *_: warnings.append(text))
-    log = await scenario.log()
+async def test_process_looks_the_keys_of_a_batch_up_together(scenario, rows, has_batches):
+    log, other = await scenario.log(), await scenario.log()
     inputs, table = log.stream("inputs"), log.table("t")
-    await fill(log, 1000, "1")
-    keys = [str(n) for n in (*range(1000, 3000), *range(10))]
-    await inputs.append_many([inputs.record(b"", key=key) for key in keys])
+    for first in range(0, rows, 1000):
+        await other.transact(put_all, other.table("t"), range(first, first + 1000), "1")
+    numbers = [*range(4000, 7000), *range(4000, 4010)]
+    await inputs.append_many([inputs.record(b"", key=str(n)) for n in numbers])
     lookups = calls_of(log.internals.row_cache, "_look_up")
+
+    async def handle_backwards(tx, records):
+        for record in reversed(records):
+            await increment(tx, table, record.key)
+
     async with log.group("g", streams=["inputs"], idle_timeout=2) as member:
-        await member.process(lambda tx, record: increment(tx, table, record.key))
-    assert len(lookups) < 100
-    assert sum("raise row_cache_bytes" in each for each in warnings) == 1
-    assert log.internals.row_cache.cached("t", "raise").rows.size_bytes <= 600_000
-    assert dict(await table.items()) == {b"%d" % n: b"%d" % (1 + (n < 10)) for n in range(3000)}
+        if has_batches:
+            await member.process_batches(handle_backwards)
+        else:
+            await member.process(lambda tx, record: increment(tx, table, record.key))
+    assert len(lookups) < 40
+    cached = log.internals.row_cache.cached("t", "raise").rows
+    assert cached.size_bytes <= 600_000
+    assert cached.get(b"1") is None
+    counts = Counter([*numbers, *range(rows)])
+    assert dict(await table.items()) == {b"%d" % n: b"%d" % count for n, count in counts.items()}
 
 
-@pytest.mark.parametrize("spare_bytes", [0, 1 << 30])
+@pytest.mark.rule("scan-extends-rows")
 @cluster_test
-async def test_default_cache_grows_only_for_process_and_within_spare_memory(
-    scenario, monkeypatch, spare_bytes
-):
-    monkeypatch.setattr(row_cache, "_DEFAULT_BYTES", 3000)
-    monkeypatch.setattr(row_cache, "spare_memory_bytes", lambda: spare_bytes)
-    log, keys = await scenario.log(), [str(n) for n in range(40)]
-    inputs, table = log.stream("inputs"), log.table("t")
-    await fill(log)
-    await asyncio.gather(*map(table.get, keys))
-    rows = log.internals.row_cache.cached("t", "raise").rows
-    assert rows.size_bytes <= 3000
-    await inputs.append_many([inputs.record(b"", key=key) for key in keys])
-    async with log.group("g", streams=["inputs"], idle_timeout=2) as member:
-        await member.process(lambda tx, record: increment(tx, table, record.key))
-    assert (rows.size_bytes > 3000) == bool(spare_bytes)
-    assert set(await asyncio.gather(*map(table.get, keys))) == {b"1"}
+async def test_reader_of_many_single_rows_scans_only_the_new_records(scenario):
+    log, other = await scenario.log(), await scenario.log()
+    await fill(other, 3000)
+
+    async def read(tx):
+        return [await tx.get(log.table("t"), str(n)) for n in range(100)]
+
+    assert await log.transact(read) == [b"0"] * 100
+    await other.transact(put_all, other.table("t"), range(50, 1000), "1")
+    validations = calls_of(log.internals.backend, "write_marks")
+    assert await log.transact(read) == [b"0"] * 50 + [b"1"] * 50
+    assert len(validations) < 5
+    assert len(log.internals.row_cache.cached("t", "raise").rows) == 100
 
 
 async def commit_without_conflicts(log):

@@ -102,7 +102,7 @@ def test_invalid_delay_is_refused_and_leaves_the_job_unfinished(log):
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"handle": 5}, "takes a function"),
+        ({"handle": 5}, "must be a function"),
         ({"parallel": 0}, "parallel must be an integer from 1"),
         ({"backoff": -1}, "backoff must be a number of seconds"),
         ({"timeout": 0}, "timeout must be above 0"),

@@ -87,7 +87,7 @@ def test_blocking_member_skips_what_it_has_committed_before_a_failure(tmp_path):
 async def test_recipes_of_the_guide_run_as_written(tmp_path):
     guide = (Path(__file__).parents[3] / "docs" / "python/transactions.md").read_text()
     _program, *recipes = re.findall(r"^```python\n(.*?)^```", guide, re.MULTILINE | re.DOTALL)
-    assert len(recipes) == 5
+    assert len(recipes) == 6
     async with corfu.local(tmp_path, **SMALL) as log:
         for recipe in recipes:
             code = compile(recipe, "python/transactions.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)

@@ -67,6 +67,19 @@ def test_sync_append_read_scan_follow(tmp_path: Path) -> None:
     log.close()
 
 
+def test_last_returns_a_list_if_it_has_a_count(tmp_path: Path) -> None:
+    with corfu.sync.local(tmp_path / "log") as log:
+        stream = log.stream("s")
+        stream.append_many([stream.record(f"{n}", key=f"{n % 2}") for n in range(5)])
+        for count, wanted in ((0, b""), (1, b"4"), (2, b"24"), (10**30, b"024")):
+            assert b"".join(each.data for each in stream.last(count, key="0")) == wanted
+        assert stream.last(1) == [stream.last()]
+        assert stream.last(3, key="absent") == []
+        for count in (-1, 1.5, True, "0"):
+            with pytest.raises(UsageError, match="count must be"):
+                stream.last(count)
+
+
 def test_sync_calls_from_many_threads_are_all_appended(tmp_path: Path) -> None:
     with corfu.sync.local(tmp_path / "log") as log:
         threads = [

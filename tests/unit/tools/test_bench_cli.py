@@ -44,13 +44,13 @@ OWN = ("--cluster", "127.0.0.1:9")
         (("follow", "--size", "15"), "--size"),
         (("follow", "--rate", "-1"), "--rate"),
         (("tokens", "--processes", "0"), "--processes"),
-        (("mixed", "--followers", "-1"), "--followers"),
         (("disk", "--size", "1000000", "--group", "34"), "--group"),
         (("disk", "--clients", "0"), "--clients"),
-        (("disk", "--trimmed"), "--units"),
-        (("restart", "--entries", "10"), "--entries"),
-        (("idle", "--seconds", "0"), "--seconds"),
-        (("idle", "--sequencers", "2"), "--sequencers"),
+        (("calls", "--work", "Table.get,Tabel.*"), "'Tabel.*' matches no workload"),
+        (("calls", "--records", "1500"), "--records"),
+        (("calls", "--records", "0"), "--records"),
+        (("calls", "--age", "old"), "--age"),
+        (("calls", *OWN), "--cluster"),
         (("no-such-command",), "no-such-command"),
     ],
 )
@@ -80,15 +80,6 @@ def test_client_settings_are_parsed_to_their_types() -> None:
     settings = client_settings(overrides)
     assert (settings.entry_bytes_target, settings.linger_s, settings.ordered) == (30000, 1.0, True)
     assert client_settings({}) == ClientSettings()
-
-
-def test_unwritable_plot_fails_before_the_run(
-    capsys: pytest.CaptureFixture[str], tmp_path: Path
-) -> None:
-    with pytest.raises(SystemExit) as ended:
-        main(["bench", "append", *OWN, "--plot", str(tmp_path / "no" / "plot.svg")])
-    assert ended.value.code == 5
-    assert "no/plot.svg" in capsys.readouterr().err
 
 
 def test_every_command_has_help_with_examples(capsys: pytest.CaptureFixture[str]) -> None:

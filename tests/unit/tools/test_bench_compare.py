@@ -15,7 +15,6 @@ import pytest
 from corfu.tools.cli.main import main
 from corfu.tools.lab.bench import comparison
 from corfu.tools.lab.bench.commands.compare import SUITE, as_json
-from corfu.tools.lab.bench.commands.scale import points
 from corfu.tools.lab.bench.comparison import (
     Comparison,
     ComparisonPlan,
@@ -47,7 +46,6 @@ from corfu.tools.lab.bench.peers.meters import (
     stamped,
 )
 from corfu.tools.lab.bench.peers.pacing import send_paced
-from corfu.tools.lab.bench.peers.runner import produce_whole_run
 from corfu.tools.lab.bench.trials import Case, Trial
 
 SETTINGS = {"sync": "os", "chains": 1, "rounds": 1, "seconds": 1.0, "inflight": None, "rate": 9}
@@ -103,15 +101,15 @@ def test_contender_runs_only_the_cases_that_it_can():
 def test_notes_name_the_warm_up_the_problems_and_the_load():
     results = ComparisonResults(
         warmups={"kafka": Warmup([[], []], 41.2)},
-        left_out={"redis": "no redis-server in PATH"},
-        failed={"nats": "it died"},
+        left_out={"nats": "no nats-server in PATH"},
+        failed={"gateway": "it died"},
         load=(1.04, 12.0),
         machine={"processors": 2},
     )
     assert note_lines(results)[1:] == [
         "kafka: warmed up for 2 rounds in 41 s; its figures may still improve",
-        "redis: skipped: no redis-server in PATH",
-        "nats: failed: it died",
+        "nats: skipped: no nats-server in PATH",
+        "gateway: failed: it died",
         "load average 1.0 at the start and 12.0 at the end, on 2 CPUs",
     ]
 
@@ -155,14 +153,6 @@ def test_loading_another_file_is_an_error_of_one_line(tmp_path, capsys, text):
     assert (status, "is not a result of corfu bench compare" in line) == (5, True)
 
 
-def test_scale_points_are_relative_to_the_links_and_to_the_first_number_of_chains():
-    found = points([trial(1, "2 chains", 40_000), trial(1, "8 chains", 120_000)], 4.0)
-    assert [(each.chains, each.mb_per_s, each.link_share, each.linear) for each in found] == [
-        (2, 4.0, 0.5, 1.0),
-        (8, 12.0, 0.375, 0.75),
-    ]
-
-
 @pytest.mark.parametrize(
     ("rates", "latencies", "expected"),
     [
@@ -192,13 +182,13 @@ def events(monkeypatch):
         stack.callback(happened.append, f"stop {name}")
         (folder / "data").mkdir()
         (folder / "server.log").write_text("no room\n")
-        if name == "redis":
+        if name == "gateway":
             raise PeerError("no room")
         return comparison.Testbed(PeerServers(setup, folder))
 
     async def run_trial(_testbed, job, case):
         happened.append(f"{case.work} {job.peer}")
-        if case.work == "read":
+        if case.work == "backlog":
             raise PeerError("timed out")
         return trial(0, "", next(rates), case.work)
 
@@ -274,9 +264,9 @@ async def test_kills_follow_all_other_rounds(tmp_path, events):
 @pytest.mark.parametrize(
     ("name", "work", "error"),
     [
-        ("redis", "producer", "no room"),
-        ("nats", "read", "read: timed out"),
-        ("kafka", "read", "read: timed out"),
+        ("gateway", "producer", "no room"),
+        ("nats", "backlog", "backlog: timed out"),
+        ("kafka", "backlog", "backlog: timed out"),
     ],
 )
 async def test_failed_side_is_skipped_later_and_keeps_its_logs(tmp_path, events, name, work, error):
@@ -290,9 +280,8 @@ async def test_failed_side_is_skipped_later_and_keeps_its_logs(tmp_path, events,
 def test_unavailable_peer_is_reported_with_the_reason(monkeypatch, tmp_path):
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
-    assert unavailable(["redis", "corfu"], is_required=False) == {
-        "redis": "no redis-server in PATH"
-    }
+    ((name, reason),) = unavailable(["nats", "corfu"], is_required=False).items()
+    assert (name, reason.partition(":")[0]) == ("nats", "no nats-server in PATH")
 
 
 def clock(*times):
@@ -393,29 +382,3 @@ def test_fill_meter_is_done_after_its_record_count():
     assert records.many(2) == [b"a", b"b"]
     assert not meter.is_done()
     assert (records.one(), meter.is_done()) == (b"a", True)
-
-
-class LateResultsClient(PeerClient):
-    """Producer on a link of 100 records/s, which learns its results only every 4 s."""
-
-    now_ns = 0
-
-    async def produce(self, records, meter):
-        while not meter.is_done():
-            self.now_ns += 4 * 10**9
-            meter.count(400)
-
-
-@pytest.mark.parametrize(("warm_s", "total"), [(0, 800), (3, 1200)])
-def test_whole_run_with_late_results_measures_the_rate_of_the_link(warm_s, total):
-    # A window from 3 s to 9 s would count 800 records, although the link carries only 600.
-    client = LateResultsClient(PeerJob(warm_s=warm_s, seconds=6))
-    meter = asyncio.run(produce_whole_run(client, RecordPool([b"x"]), lambda: client.now_ns))
-    assert (meter.records, meter.seconds, meter.total) == (800, 8, total)
-
-
-def test_scan_meter_counting_the_first_batch_includes_the_time_of_the_read_ahead():
-    meter = ScanMeter(200, now=clock(0, 2 * 10**9, 2 * 10**9), counts_first_batch=True)
-    meter.read(100)
-    meter.read(100)
-    assert (meter.records, meter.seconds) == (200, 2)

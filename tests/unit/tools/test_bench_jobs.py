@@ -20,7 +20,7 @@ from corfu.link import Link
 from corfu.messages import GetToken, Grant, Message, NotLeader, Rejected, Rejection
 from corfu.tools.lab.bench.commands.tokens import distribute
 from corfu.tools.lab.bench.jobs.append import AppendJob
-from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec, Schedule
+from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.jobs.tokens import BUDGET_S, FastPathSession, LeaderInfo, TokenSession
 from corfu.tools.lab.bench.stats.meter import Meter
 from corfu.types import Address, ClusterId, Epoch, Incarnation, Offset, Position, RequestId
@@ -260,18 +260,3 @@ def test_request_that_is_never_answered_fails_and_is_replaced(
 )
 def test_clients_are_spread_evenly(count: int, processes: int, shares: list[int]) -> None:
     assert distribute(count, processes) == shares
-
-
-def test_spec_and_schedule_survive_encoding() -> None:
-    spec = JobSpec(
-        kind=JobKind.FOLLOW,
-        cluster="127.0.0.1:9",
-        tag=TAG,
-        rate=2.5,
-        sync=False,
-        settings={"ordered": True},
-    )
-    assert JobSpec.decode(spec.encode()) == spec
-    span = Schedule(123_456_789_012_345, 0.5, 2.0)
-    assert Schedule.decode(span.encode()) == span
-    assert span.begin_ns == 123_456_789_012_345 + 500_000_000

@@ -98,19 +98,3 @@ def test_packet_for_an_unknown_host_is_dropped(ends):
     emulator.receive(ends[0][0].fileno(), 0.0)
     assert emulator.deliver(1.0) is None
     assert emulator.packets == 0
-
-
-@pytest.mark.parametrize(("source", "destination"), [(0, 1), (1, 0)])
-def test_host_link_is_limited_in_both_directions_and_drops_beyond_its_queue(
-    ends, source, destination
-):
-    # The last host has no limit. A packet takes 40 ms on the other's link, whose queue is 100 ms.
-    emulator = make_emulator(ends, host_bytes_s=25_000.0)
-    for _ in range(5):
-        os.write(ends[source][1].fileno(), packet(f"198.18.66.{destination + 1}", bytes(970)))
-    emulator.receive(ends[source][0].fileno(), 0.0)
-    seen = []
-    for step in range(0, 300, 10):
-        emulator.deliver(step / 1000)
-        seen += [step] * len(arrived(ends[destination][1]))
-    assert (seen, emulator.lost) == ([50, 90, 130], 2)

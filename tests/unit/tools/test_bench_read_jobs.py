@@ -1,6 +1,4 @@
-"""Scan, random read and follow jobs, without a cluster."""
-
-# ruff: noqa: ASYNC109 - the log's own methods have it.
+"""Scan and follow jobs, without a cluster."""
 
 from __future__ import annotations
 
@@ -12,19 +10,17 @@ import pytest
 
 import corfu
 from corfu.client.log_client import LogClient
-from corfu.errors import JunkError, LostError
 from corfu.read_batch import EntrySlice
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.jobs.follow import FollowJob
-from corfu.tools.lab.bench.jobs.read import RandomReadJob, ScanJob
+from corfu.tools.lab.bench.jobs.read import ScanJob
 from corfu.tools.lab.bench.stats.meter import Meter
 from corfu.types import Offset, Position, Record
 
 TAG = "0011223344556677"
 FOLLOWING = JobSpec(kind=JobKind.FOLLOW, tag=TAG)
 SCANNING = JobSpec(kind=JobKind.SCAN)
-READING = JobSpec(kind=JobKind.READ)
 
 
 def _batch(offset: int, *data: bytes) -> tuple[Record, ...]:
@@ -36,18 +32,6 @@ class FakeLog(LogClient):
 
     def __init__(self, *entries: tuple[Record, ...] | None) -> None:
         self.entries = entries
-        self.reads = 0
-
-    async def tail(self, *, linearizable: bool = True, timeout: float | None = None) -> Offset:
-        return Offset(len(self.entries))
-
-    async def read(self, place: object, *, timeout: float | None = None) -> tuple[Record, ...]:  # type: ignore[override]
-        assert isinstance(place, int)
-        self.reads += 1
-        found = self.entries[place]
-        if found is None:
-            raise JunkError(Offset(place))
-        return found
 
     async def _all(self) -> AsyncGenerator[corfu.Batch, None]:
         for entry in self.entries:
@@ -74,15 +58,6 @@ class OpenScanJob(ScanJob):
     def __init__(self, spec: JobSpec, log: FakeLog) -> None:
         super().__init__(spec)
         self._log = log
-
-
-class OpenRandomReadJob(RandomReadJob):
-    """A random read job on a fake log whose first offset is trimmed."""
-
-    def __init__(self, spec: JobSpec, log: FakeLog) -> None:
-        super().__init__(spec)
-        self._log = log
-        self._trim_mark, self._tail = Offset(1), Offset(len(log.entries))
 
 
 class OpenFollowJob(FollowJob):
@@ -122,56 +97,13 @@ async def test_scanner_that_reads_once_ends_by_itself() -> None:
     assert (meter.records, meter.bytes, len(meter.samples)) == (2, 6, 2)
 
 
-async def test_reader_yields_to_other_tasks_even_if_no_read_suspends() -> None:
-    log = FakeLog(None, None, _batch(2, b"one", b"two"))
-    job = OpenRandomReadJob(READING, log)
-    meter, stop = _started(job.meter()), asyncio.Event()
-    work = asyncio.create_task(job.work(meter, stop))
-    await _counted(meter, 1)
-    stop.set()
-    await work
-
-
-async def test_reader_counts_records_of_what_it_finds_and_no_junk() -> None:
-    job = OpenRandomReadJob(READING, FakeLog(None, None, _batch(2, b"one", b"two")))
-    meter, stop = _started(job.meter()), asyncio.Event()
-    work = asyncio.create_task(job.work(meter, stop))
-    await _counted(meter, 100)
-    stop.set()
-    await work
-    meter.end(time.monotonic_ns())
-    stats = meter.stats("read")
-    assert stats.errors == {}
-    assert stats.bytes == 3 * stats.records
-    assert stats.latency.count >= stats.records // 2
-
-
-async def test_failed_read_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    log = FakeLog(None, _batch(1, b"one"))
-    stop = asyncio.Event()
-
-    async def lost(place: object, *, timeout: float | None = None) -> None:
-        stop.set()
-        raise LostError(Offset(1))
-
-    monkeypatch.setattr(log, "read", lost)
-    job = OpenRandomReadJob(READING, log)
-    meter = _started(job.meter())
-    await job.work(meter, stop)
-    assert list(meter.errors.values()) == [1]
-    assert meter.records == 0
-
-
-@pytest.mark.parametrize("job_type", [ScanJob, RandomReadJob])
-async def test_log_with_nothing_to_read_is_refused(
-    job_type: type[ScanJob | RandomReadJob], monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_log_with_nothing_to_read_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     async def connect(*_: object, **__: object) -> FakeLog:
         return FakeLog(None)
 
     monkeypatch.setattr(corfu, "connect", connect)
     with pytest.raises(CommandError, match="nothing to read") as refused:
-        await job_type(SCANNING).open()
+        await ScanJob(SCANNING).open()
     assert refused.value.status is Status.NO
 
 

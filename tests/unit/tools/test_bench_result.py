@@ -10,11 +10,10 @@ from rich.console import Console
 from corfu.histogram import Histogram
 from corfu.tools.lab.bench.benchmark import client_usage, merge_reports
 from corfu.tools.lab.bench.commands.follow import with_delay_ratio
-from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
+from corfu.tools.lab.bench.jobs.base import JobReport
 from corfu.tools.lab.bench.stats.result import BenchResult
 from corfu.tools.lab.bench.stats.usage import RoleUsage
 from corfu.tools.lab.bench.stats.workload import WorkloadStats
-from corfu.tools.lab.bench.worker_pool import WorkerReport
 
 
 def _stats(what: str, records: int, latency_ns: int, **more: int) -> WorkloadStats:
@@ -25,8 +24,8 @@ def _stats(what: str, records: int, latency_ns: int, **more: int) -> WorkloadSta
     )
 
 
-def _report(role: str, stats: WorkloadStats, cpu_s: float, **counters: int) -> WorkerReport:
-    return WorkerReport(role, JobSpec(kind=JobKind.APPEND), stats, counters, cpu_s)
+def _report(role: str, stats: WorkloadStats, cpu_s: float, **counters: int) -> JobReport:
+    return JobReport(role, stats, counters, cpu_s)
 
 
 def _result(*stats: WorkloadStats, interrupted: bool = False) -> BenchResult:

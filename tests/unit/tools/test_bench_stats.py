@@ -171,10 +171,10 @@ def test_json_without_latencies_has_null() -> None:
 def test_table_has_a_line_for_each_kind_of_work() -> None:
     out = io.StringIO()
     rows = [_stats("append", 123_456, [1_430_000]), _stats("disk", 5, [])]
-    Console(file=out, width=120).print(stats_table(rows, "work"))
+    Console(file=out, width=120).print(stats_table(rows))
     heading, first, second = out.getvalue().splitlines()
     assert heading.split() == [
-        *("work", "records", "records/s", "MB/s"),
+        *("records", "records/s", "MB/s"),
         *("p50", "p99", "p99.9", "max"),
     ]
     assert first.split() == [

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from itertools import groupby, islice
+from itertools import groupby, islice, product
 from typing import TYPE_CHECKING
 
 import click
@@ -17,10 +17,9 @@ import click
 import corfu
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError, TrimmedError, UnavailableError, UnwrittenError
-from corfu.formats.filters import key_filter
 from corfu.messages import GuardedInfo, is_droppable
 from corfu.places import Edge, OnLost, Place, end_of, offset_of, time_us
-from corfu.scans.last_record import find_suffix
+from corfu.scans.last_record import LastRecordQuery, LastRecordSearch
 from corfu.scans.scanner import ScanOptions
 from corfu.tools.cli.common.arguments import log_time
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -145,10 +144,10 @@ async def end_at_time(log: corfu.Log, until: float) -> Offset:
 
 
 _BACK_OFFSETS = 64
-"""Fewest offsets scanned per step when searching backwards for the last records."""
+"""Offsets of the first step of a backward search in the whole log. Each further step doubles."""
 
 _KEPT_POSITIONS_MAX = 100_000
-"""A search for more last records than this scans a range twice, instead of keeping positions."""
+"""The most records that one backward search looks for, which bounds its memory."""
 
 
 async def last_place(
@@ -162,72 +161,62 @@ async def last_place(
 ) -> Place | Edge:
     """Return the position of the `count`-th last record; EARLIEST if there are fewer."""
     try:
-        end = await log.tail(timeout=TAIL_TIMEOUT_S)
+        end: Place = await log.tail(timeout=TAIL_TIMEOUT_S)
     except UnavailableError:
         end = await log.tail(linearizable=False)
-    return await place_before(log, end, count, on_lost, streams, raw=raw, keys=keys)
+    while wanted := min(count, _KEPT_POSITIONS_MAX):
+        if streams:
+            places = await _last_of_streams(log, end, wanted, on_lost, streams, keys)
+        else:
+            places = await _last_of_log(log, end, wanted, on_lost, raw=raw)
+        if len(places) < wanted:
+            return corfu.EARLIEST
+        end, count = places[0], count - wanted
+    return end
 
 
-async def place_before(
+async def _last_of_streams(
     log: corfu.Log,
     end: Place,
     count: int,
     on_lost: OnLost,
-    streams: Sequence[str] = (),
-    *,
-    raw: bool = False,
-    keys: Sequence[bytes] | None = None,
-) -> Place | Edge:
-    """Return the position `count` records before `end`; EARLIEST if there are fewer."""
-    place, until = end, end_of(end)
-    earliest, reach = Offset(0), _BACK_OFFSETS
-    while count and until > earliest:
-        start = Offset(max(earliest, until - max(reach, count)))
-        if streams:
-            start = min(start, await _last_candidate(log, streams, keys, earliest, until))
-        places: deque[Position] = deque(maxlen=min(count, _KEPT_POSITIONS_MAX))
-        first, found = None, 0
-        options = ScanOptions(start, end, on_lost, raw=raw, accepts_starts=True, keys=keys)
+    streams: Sequence[str],
+    keys: Sequence[bytes] | None,
+) -> list[Position]:
+    """Return the positions of the last `count` records of some streams and keys before `end`."""
+    internals = log.internals
+    ids = await internals.backend.stream_ids(streams, internals.deadline(None), create=False)
+    places: list[Position] = []
+    selected: Sequence[bytes | None] = keys or (None,)
+    for (stream, name), key in product(zip(ids, streams, strict=True), selected):
+        query = LastRecordQuery(stream, name, key, on_lost, None, omits_data=True)
+        search = LastRecordSearch(internals.scanner, query, internals.deadline(None))
+        begin = places[0].offset if len(places) == count else Offset(0)
+        records = await search.run_many(begin, end, count)
+        places = sorted({*places, *(record.position for record in records)})[-count:]
+    return places
+
+
+async def _last_of_log(
+    log: corfu.Log, end: Place, count: int, on_lost: OnLost, *, raw: bool
+) -> list[Position]:
+    """Return the positions of the last `count` records of the whole log before `end`."""
+    earliest, reach, places = Offset(0), _BACK_OFFSETS, list[Position]()
+    while len(places) < count and end_of(end) > earliest:
+        start = Offset(max(earliest, end_of(end) - reach))
+        older: deque[Position] = deque(maxlen=count - len(places))
+        options = ScanOptions(start, end, on_lost, raw=raw, accepts_starts=True)
         try:
-            async with aclosing(_scan(log, streams, options)) as batches:
+            async with aclosing(_scan(log, (), options)) as batches:
                 async for batch in batches:
-                    own = [record.position for record in batch]
-                    first, found = first or next(iter(own), None), found + len(own)
-                    places.extend(own)
-            if found > count > len(places):
-                first = await _position_after(_scan(log, streams, options), found - count) or first
-            elif found > count:
-                first = places[0]
+                    older.extend([record.position for record in batch])
         except TrimmedError as error:
             # Other streams or partitions may keep records below one stream's deleted ones.
             if error.stream is None:
                 earliest = error.trim_mark
             continue
-        place, count = first or place, max(0, count - found)
-        end = until = start
-        # The records of a low-traffic stream may be far back, as may those before internal entries.
-        reach *= 2 if streams or not places else 1
-    return corfu.EARLIEST if count else place
-
-
-async def _position_after(batches: Batches, skipped: int) -> Position | None:
-    """Return the position that follows some records, unless deletions have left too few."""
-    async with aclosing(batches):
-        async for batch in batches:
-            if skipped < len(batch):
-                return batch[skipped].position
-            skipped -= len(batch)
-    return None
-
-
-async def _last_candidate(
-    log: corfu.Log, streams: Sequence[str], keys: Sequence[bytes] | None, start: Offset, end: Offset
-) -> Offset:
-    """Return the offset down to which the indexes show no selected record, or else `end`."""
-    backend, deadline = log.internals.backend, log.internals.deadline(None)
-    only = key_filter(await backend.stream_ids(streams, deadline, create=False), keys)
-    suffix = await find_suffix(backend, only, start, end, deadline)
-    return end if suffix is None else suffix.start
+        end, reach, places = start, 2 * reach, [*older, *places]
+    return places
 
 
 def _selected(

@@ -70,6 +70,7 @@ Examples:
   corfu retention set --time 7d --bytes 100G      whichever comes first
   corfu retention set --bytes 100G --dry-run      show what would be deleted
   corfu retention set --stream clicks --time 7d --bytes 100G
+  corfu retention set --stream sessions --time 30m      in a table, old rows expire
   corfu retention set --stream orders --forever
   corfu retention set --stream jobs --until-finished
   corfu retention set --stream prices --compact --tombstones 1d

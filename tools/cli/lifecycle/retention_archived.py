@@ -11,6 +11,7 @@ import click
 from msgspec.structs import replace
 
 from corfu.admin.stream_policies import apply_policy
+from corfu.api.policy_arguments import TOMBSTONES_S
 from corfu.archiver.worker.kafka_offsets import CheckpointReader
 from corfu.archiver.worker.reader_progress import ProgressReader
 from corfu.client.directory.client import checked_name
@@ -25,6 +26,7 @@ from corfu.messages import (
     AgesAre,
     ArchiveStatus,
     GetAges,
+    GuardedKind,
     PolicyOwner,
     Retention,
     RetentionIs,
@@ -86,6 +88,12 @@ class StreamPlan:
         return compacts(self.new) and not compacts(self.old)
 
     @property
+    def shortens_expiry(self) -> bool:
+        """Whether the change deletes rows of a table sooner, which is not measured either."""
+        old_s, new_s = self.old.policy.expiry_s, self.new.policy.expiry_s
+        return new_s > 0 and not 0 < old_s <= new_s
+
+    @property
     def may_delete(self) -> bool:
         """Whether the change is known or likely to delete existing records."""
         policy = self.new.policy
@@ -93,7 +101,7 @@ class StreamPlan:
         # Records that are not archived yet were not measured.
         is_measured = self.size.due == 0 and self.status.archived >= self.status.closed_until
         has_limit = bool(limits.time_s or limits.size_bytes or policy.deletes_finished)
-        return self.starts_compaction or (has_limit and not is_measured)
+        return self.starts_compaction or self.shortens_expiry or (has_limit and not is_measured)
 
     def keeps_text(self, *, dry_run: bool) -> str:
         """Describe the new policy in one line."""
@@ -103,6 +111,8 @@ class StreamPlan:
 
     def deletes_text(self) -> str:
         """Describe what the new policy deletes from the archive."""
+        if self.shortens_expiry:
+            return "each row that was not written within that time"
         if not self.starts_compaction:
             return self.size.due_text
         by_key = "each record whose key has a later record"
@@ -187,7 +197,11 @@ def change_stream(name: str, policy: StreamPolicy | None, opts: CommonOptions) -
             return await plan_stream(log, name, old, *await _without_own_policy(log, name, old))
         if policy != KEEP_FOREVER:
             await warn_of_few_copies(log)
-        return await plan_stream(log, name, old, PolicyOwner.ADMIN, policy)
+        own, guarded = policy, log.directory.guarded.get(name)
+        if policy.time_s and guarded is not None and guarded.kind is GuardedKind.TABLE:
+            tombstones_s = policy.tombstones_s or TOMBSTONES_S
+            own = replace(policy, compacts=True, tombstones_s=tombstones_s).for_table()
+        return await plan_stream(log, name, old, PolicyOwner.ADMIN, own)
 
     plan = opts.run(make_plan)
     if opts.must_confirm and plan.may_delete:

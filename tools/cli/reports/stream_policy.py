@@ -27,7 +27,7 @@ _OWNER_TEXTS = {
 def policy_text(state: StreamState) -> str:
     """Describe what a stream keeps, as the object of the verb "keeps"."""
     policy = state.policy
-    text = retention_text(policy.time_s, policy.size_bytes)
+    text = retention_text(policy.time_s or policy.expiry_s, policy.size_bytes)
     if policy.inherits:
         text = "what the log keeps"
     limit = "" if text == "everything" else f" within {text}"
@@ -48,7 +48,7 @@ def policy_json(state: StreamState) -> dict[str, object]:
     return {
         "set_by": None if state.owner is PolicyOwner.NOBODY else state.owner.name.lower(),
         "inherits": policy.inherits,
-        "time_s": policy.time_s or None,
+        "time_s": policy.time_s or policy.expiry_s or None,
         "bytes": policy.size_bytes or None,
         "until_finished": policy.deletes_finished,
         "compact": policy.compacts,

@@ -234,7 +234,7 @@ async def _show(
         "name": name,
         "id": id_,
         **({} if state is None else {"policy": policy_json(state)}),
-        **_shape_json(log.directory.shapes.get(name)),
+        **_shape_json(log.directory.placements.get(name)),
         "retention": {
             "time_s": kept.retention.time_s or None,
             "bytes": kept.retention.size_bytes or None,

@@ -1,7 +1,9 @@
 """`corfu bench`: measures a cluster's throughput, latency and CPU usage.
 
-Each module in `commands/` is one command. Most commands start a cluster (`target`), run jobs
-(`jobs/`) in worker processes (`worker_pool`, `worker`), and print their statistics (`stats/`).
-The `*_workloads` modules measure one feature each, against `goals`. `peers/` has the other systems
-that this log is compared with. All commands share `options` and `report`.
+Each module in `commands/` is one command, and all share `options`, `target` and `report`.
+
+- `append`, `read`, `follow`, `tokens` and `disk` run `jobs/` in worker processes (`benchmark`,
+  `worker`), and print their statistics (`stats/`).
+- `compare`, `kafka` and `network` run a `comparison` of `trials` with other systems (`peers/`).
+- `calls` runs the workloads of `call_table` with `call_runner`, and reports their `cliffs`.
 """

@@ -1,147 +1,124 @@
-"""Runs worker processes against a cluster and combines their reports into one result."""
+"""Runs jobs in worker processes, and combines their reports into one result."""
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
-from functools import partial
+from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack
+from typing import Any
 
-import corfu
+from msgspec import json, structs
+
+from corfu.runtime.event_loop import cancel_and_wait
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.runner import first_interrupt
+from corfu.tools.lab.children import Child, run_module
 
-from .jobs.base import JobSpec
+from .jobs.base import Failed, JobReport, JobSpec, Ready, Schedule
 from .stats.machine import machine
 from .stats.result import BenchResult
-from .stats.usage import RoleUsage, usage_by_role
+from .stats.usage import RoleUsage, sample_usage, usage_by_role
 from .stats.workload import WorkloadStats, merge_stats
-from .target import ClusterInfo, StatusCallback, Target, inspect_cluster
-from .worker_pool import PoolReport, WorkerPool, WorkerReport
+from .target import ClusterInfo, ClusterSpec, StatusCallback, inspect_cluster, target
 
-Clients = Sequence[tuple[str, JobSpec]]
-"""The role name and the job of each worker process."""
+READY_S_MAX = 60.0
+"""Timeout for a worker to connect and generate its records."""
 
-PREPARE_S_MAX = 600.0
+END_S_MAX = 75.0
+"""Timeout for the reports after the window. A worker may start late, and a call may take 30 s."""
 
-WARMUP_S = 1.0
-"""Default warm-up of `run_jobs`."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BenchmarkPlan:
-    """Name, options and duration of one benchmark.
-
-    Attributes:
-        command: Name of the `corfu bench` command.
-        settings: The command's option values by name, which are echoed in the result.
-        warmup_s: Duration of the warm-up, which is not measured.
-        seconds: Duration of the measurement window.
-    """
-
-    command: str
-    settings: Mapping[str, object]
-    warmup_s: float
-    seconds: float
+START_DELAY_S = 0.1
+"""Delay between sending the schedule and the start, so that all workers start together."""
 
 
-def make_plan(command: str, settings: Mapping[str, object]) -> BenchmarkPlan:
-    """Return the plan of a command whose settings include `--warmup` and `--seconds`."""
-    warmup_s, seconds = settings["warmup"], settings["seconds"]
-    assert isinstance(warmup_s, float)
-    assert isinstance(seconds, float)
-    return BenchmarkPlan(command=command, settings=settings, warmup_s=warmup_s, seconds=seconds)
-
-
-async def measure(plan: BenchmarkPlan, target: Target, clients: Clients) -> BenchResult:
-    """Run the clients against a cluster. See `measure_workers`."""
-    target.show_status("starting clients")
-    inspect = partial(inspect_cluster, target.cluster)
-    return await measure_workers(plan, clients, inspect, target.show_status)
-
-
-async def measure_workers(
-    plan: BenchmarkPlan,
-    clients: Clients,
-    inspect: Callable[[], Awaitable[ClusterInfo]],
+async def measure_cluster(
+    command: str,
+    settings: Mapping[str, Any],
+    jobs: Sequence[JobSpec],
+    spec: ClusterSpec,
     show_status: StatusCallback,
 ) -> BenchResult:
-    """Return a result with one row per workload. `inspect` is called once the workers are ready.
+    """Start or find the cluster of `spec`, and `measure` the jobs on it."""
+    async with target(spec, show_status) as running:
+        show_status("measuring")
+        connected = [structs.replace(job, cluster=running.cluster) for job in jobs]
+        return await measure(command, settings, connected, await inspect_cluster(running.cluster))
+
+
+async def measure(
+    command: str, settings: Mapping[str, Any], jobs: Sequence[JobSpec], servers: ClusterInfo
+) -> BenchResult:
+    """Run each job in a process, and return a result with one row per kind of job.
+
+    The run ends after the settings `warmup` and `seconds`, when all jobs are complete, or at the
+    first Ctrl-C.
 
     Raises:
         CommandError: A worker process failed or timed out.
     """
-
-    def progress(elapsed_s: float, records: int) -> None:
-        if not elapsed_s:
-            show_status(f"{plan.command}: warming up")
-            return
-        rate = records / elapsed_s
-        show_status(f"{plan.command}: {elapsed_s:.0f} of {plan.seconds:g} s, {rate:,.0f} records/s")
-
-    before = machine()
-    async with WorkerPool(clients) as pool:
-        servers = await inspect()
+    description = machine()
+    async with AsyncExitStack() as stack:
+        starts = [run_module(f"{__package__}.worker", json.encode(job).decode()) for job in jobs]
+        workers = [await stack.enter_async_context(each) for each in starts]
+        await _read_messages(workers, READY_S_MAX)
+        start_ns = time.monotonic_ns() + int(START_DELAY_S * 1e9)
+        schedule = Schedule(start_ns, settings["warmup"], settings["seconds"])
+        for worker in workers:
+            worker.send_line(json.encode(schedule).decode())
         with first_interrupt() as stop:
-            measured = await pool.measure(
-                plan.warmup_s, plan.seconds, servers.processes, stop, progress
-            )
+            timeout_s = schedule.warmup_s + schedule.seconds + END_S_MAX
+            reading = asyncio.create_task(_read_messages(workers, timeout_s))
+            stopping = asyncio.create_task(_stop_workers(workers, stop))
+            stack.push_async_callback(cancel_and_wait, reading, stopping)
+            samples = []
+            for until_s in (schedule.begin_ns / 1e9, schedule.begin_ns / 1e9 + schedule.seconds):
+                await asyncio.wait([reading], timeout=max(0.0, until_s - time.monotonic()))
+                samples.append(sample_usage(servers.processes))
+            reports = [each for each in await reading if isinstance(each, JobReport)]
+    assert len(reports) == len(jobs)
+    counters = Counter[str]()
+    for report in reports:
+        counters.update(report.counters)
     return BenchResult(
-        command=plan.command,
-        settings=plan.settings,
+        command=command,
+        settings=settings,
         target=servers.shape,
-        machine=before,
-        stats=merge_reports(measured.reports),
-        usage=(*client_usage(measured.reports), *usage_by_role(measured.before, measured.after)),
-        counters=sum_counters(measured),
+        machine=description,
+        stats=merge_reports(reports),
+        usage=(*client_usage(reports), *usage_by_role(*samples)),
+        counters=counters,
         interrupted=stop.is_set(),
     )
 
 
-async def run_jobs(
-    target: Target, jobs: Sequence[JobSpec], seconds: float, warmup_s: float = WARMUP_S
-) -> tuple[WorkloadStats, ...]:
-    """Run each job in a process. Raises CommandError after any failed call."""
-    plan = BenchmarkPlan(command="appending", settings={}, warmup_s=warmup_s, seconds=seconds)
-    result = await measure(plan, target, [("client", job) for job in jobs])
-    if result.interrupted:
-        raise KeyboardInterrupt
-    if result.errors:
-        raise CommandError(f"a call failed: {next(iter(result.errors))}", Status.NO)
-    return result.stats
+async def _stop_workers(workers: Sequence[Child], stop: asyncio.Event) -> None:
+    await stop.wait()
+    for worker in workers:
+        worker.send_line("stop")
 
 
-async def count_records(source: corfu.Log | corfu.Stream) -> int:
-    """Scan a log or a stream, and return the number of its records."""
-    return sum([len(batch) async for batch in source.scan_batches()])
+async def _read_messages(workers: Sequence[Child], timeout_s: float) -> list[Ready | JobReport]:
+    """Return the next message of each worker. Raises CommandError as soon as one has failed."""
+
+    async def read(number: int, worker: Child) -> Ready | JobReport:
+        if not (line := await worker.read_line()):
+            raise CommandError(f"client {number} {await worker.describe_exit()}", Status.NO)
+        message: Ready | JobReport | Failed = json.decode(line, type=Ready | JobReport | Failed)
+        if isinstance(message, Failed):
+            raise CommandError(f"client {number}: {message.text}", message.status)
+        return message
+
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await asyncio.gather(*(read(*each) for each in enumerate(workers, 1)))
+    except TimeoutError:
+        text = f"a client has not answered within {timeout_s:.0f} s"
+        raise CommandError(text, Status.UNAVAILABLE) from None
 
 
-async def prepare(target: Target, clients: Clients) -> None:
-    """Run jobs that have a record limit, such as filling the log, without measuring them.
-
-    Raises:
-        CommandError: A worker process failed, or the jobs took longer than `PREPARE_S_MAX`.
-    """
-    target.show_status("starting clients")
-    stop = asyncio.Event()
-
-    def progress(elapsed_s: float, records: int) -> None:
-        target.show_status(f"preparing: {records:,} records after {elapsed_s:.0f} s")
-
-    async with WorkerPool(clients) as pool:
-        measured = await pool.measure(0.0, PREPARE_S_MAX, (), stop, progress)
-    for report in measured.reports:
-        if report.stats.errors:
-            text = next(iter(report.stats.errors))
-            raise CommandError(f"could not fill the log at {target.cluster}: {text}", Status.NO)
-        if report.stats.records < report.spec.limit:
-            raise CommandError(
-                f"filling the log took longer than {PREPARE_S_MAX:.0f} s", Status.UNAVAILABLE
-            )
-
-
-def merge_reports(reports: Sequence[WorkerReport]) -> tuple[WorkloadStats, ...]:
+def merge_reports(reports: Sequence[JobReport]) -> tuple[WorkloadStats, ...]:
     """Merge the reports into one row per workload, in order of first appearance."""
     kinds = dict.fromkeys(report.stats.what for report in reports)
     return tuple(
@@ -150,18 +127,10 @@ def merge_reports(reports: Sequence[WorkerReport]) -> tuple[WorkloadStats, ...]:
     )
 
 
-def client_usage(reports: Sequence[WorkerReport]) -> tuple[RoleUsage, ...]:
+def client_usage(reports: Sequence[JobReport]) -> tuple[RoleUsage, ...]:
     """Return the resource usage of the worker processes, summed by role."""
     rows: dict[str, RoleUsage] = {}
     for report in reports:
         row = rows.get(report.role, RoleUsage(report.role))
         rows[report.role] = row.plus(report.cpu_s, report.counters.get("kernel_drops"))
     return tuple(rows.values())
-
-
-def sum_counters(measured: PoolReport) -> dict[str, int]:
-    """Return the counters of all workers for the measurement window, summed by name."""
-    total = Counter[str]()
-    for report in measured.reports:
-        total.update(report.counters)
-    return total

@@ -1,4 +1,4 @@
-"""The comparison loop of `corfu bench compare`, `kafka`, `network` and `scale`.
+"""The comparison loop of `corfu bench compare`, `kafka` and `network`.
 
 In each round, every side takes a turn in which it runs its cases. A side's servers are started
 afresh for each turn, so that no side runs beside another's idle servers. The exception is a side
@@ -53,8 +53,8 @@ class Side:
 
     @property
     def needs_warmup(self) -> bool:
-        """Whether the servers run on a JVM that is started here."""
-        return self.contender == "kafka" and bool(self.setup.java)
+        """Whether the servers run on a JVM."""
+        return self.contender == "kafka"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -25,8 +25,6 @@ It is derived from the process id, so that concurrent runs use different subnets
 
 _PREFIX = "corfu-bench-"
 _MTU = 1500
-_BURST_BYTES = 70_000
-"""Size of a token bucket. It holds one offloaded buffer, which would otherwise be segmented."""
 
 
 def unavailable_reason(*, needs_emulator: bool = True) -> str | None:
@@ -46,10 +44,9 @@ def unavailable_reason(*, needs_emulator: bool = True) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class EmulatedHosts:
-    """The emulated hosts, this process's own host, and the emulator if it connects them."""
+    """The emulated hosts, and the emulator if it connects them."""
 
     hosts: tuple[Host, ...]
-    own: Host
     emulator: Child | None
 
     async def packets(self) -> int:
@@ -71,18 +68,13 @@ class EmulatedHosts:
 class Network:
     """`count` hosts, with the same link properties to each other and to this process.
 
-    With `uses_tc`, the kernel connects the hosts, and the link has no delay or loss. Only one
-    network can exist in a process at a time.
+    With `uses_bridge`, the kernel connects the hosts, and the link has no delay, loss or limit.
+    Only one network can exist in a process at a time.
     """
 
     count: int
     link: LinkProperties
-    uses_tc: bool = False
-
-    @property
-    def is_for_units(self) -> bool:
-        """Whether the hosts have limited links, and run only the storage units."""
-        return bool(self.link.host_bytes_s)
+    uses_bridge: bool = False
 
     async def create(self, stack: AsyncExitStack) -> EmulatedHosts:
         """Create the hosts until `stack` is closed.
@@ -95,8 +87,8 @@ class Network:
         devices = {address: f"cb{os.getpid()}n{at}" for at, address in enumerate(addresses)}
         names = [await _add_namespace(str(number), stack) for number in range(1, self.count + 1)]
         emulator = None
-        if self.uses_tc:
-            await _connect_to_bridge([*devices.values()], self.link, stack)
+        if self.uses_bridge:
+            await _connect_to_bridge([*devices.values()], stack)
         else:
             emulator = await _start_emulator(devices, self.link, stack)
         # The last device stays in this process's namespace.
@@ -107,32 +99,17 @@ class Network:
                 await _run(f"ip {inside} link set lo up")
             await _run(f"ip {inside} addr add {address}/24 dev {device}")
             await _run(f"ip {inside} link set {device} mtu {_MTU} up")
-            if name and self.uses_tc:
-                await _limit_sending(name, device, self.link)
         hosts = (
             Host(address, ("ip", "netns", "exec", name))
             for name, address in zip(names, addresses, strict=False)
         )
-        return EmulatedHosts(tuple(hosts), Host(addresses[-1]), emulator)
+        return EmulatedHosts(tuple(hosts), emulator)
 
 
-VETH_NETWORK = Network(3, LinkProperties(round_trip_s=0.0), uses_tc=True)
+VETH_NETWORK = Network(3, LinkProperties(round_trip_s=0.0), uses_bridge=True)
 """Three hosts on a bridge, whose links have no bandwidth limit."""
 
 VETH_NETWORK_TEXT = f"3 emulated hosts and the client, on veth links with an MTU of {_MTU:,}"
-
-
-async def can_shape_traffic() -> bool:
-    """Return True if `tc` is installed, and the kernel has bridges, veth and token buckets."""
-    if shutil.which("tc") is None:
-        return False
-    try:
-        async with AsyncExitStack() as stack:
-            link = LinkProperties(round_trip_s=0.0, host_bytes_s=1e6)
-            await Network(1, link, uses_tc=True).create(stack)
-    except CommandError:
-        return False
-    return True
 
 
 async def _add_namespace(suffix: str, stack: AsyncExitStack) -> str:
@@ -148,10 +125,8 @@ async def _add_namespace(suffix: str, stack: AsyncExitStack) -> str:
     return name
 
 
-async def _connect_to_bridge(
-    devices: Sequence[str], link: LinkProperties, stack: AsyncExitStack
-) -> None:
-    """Create veth devices on a bridge, and limit what the bridge sends to all but the last."""
+async def _connect_to_bridge(devices: Sequence[str], stack: AsyncExitStack) -> None:
+    """Create veth devices on a bridge."""
     switch = await _add_namespace("switch", stack)
     await _run(f"ip -n {switch} link add name switch up type bridge")
     for at, device in enumerate(devices):
@@ -159,15 +134,6 @@ async def _connect_to_bridge(
         # The kernel deletes a namespace's devices only later, when their names may be needed.
         stack.push_async_callback(_run, f"ip -n {switch} link del port{at}")
         await _run(f"ip -n {switch} link set port{at} master switch up")
-        if device != devices[-1]:
-            await _limit_sending(switch, f"port{at}", link)
-
-
-async def _limit_sending(namespace: str, device: str, link: LinkProperties) -> None:
-    if not link.host_bytes_s:
-        return
-    bucket = f"tbf rate {link.host_bytes_s:.0f}bps burst {_BURST_BYTES} latency {link.queue_s}s"
-    await _run(f"tc -n {namespace} qdisc add dev {device} root {bucket}")
 
 
 async def _start_emulator(

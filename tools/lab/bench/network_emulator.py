@@ -46,17 +46,12 @@ class LinkProperties:
         round_trip_s: Round-trip time in seconds.
         loss: Fraction of packets that are dropped.
         bytes_s: Receive bandwidth of each host in bytes per second. 0 means unlimited.
-        host_bytes_s: Bandwidth of each host except the last, in each direction. It replaces
-            `bytes_s`. 0 means unlimited.
-        queue_s: Longest wait at a link with `host_bytes_s`. Further packets are dropped.
         seed: Random seed that determines which packets are dropped.
     """
 
     round_trip_s: float
     loss: float = 0.0
     bytes_s: float = 0.0
-    host_bytes_s: float = 0.0
-    queue_s: float = 0.1
     seed: int = 1
 
 
@@ -67,12 +62,11 @@ class NetworkEmulator:
         self._devices = devices
         self._link = link
         self._rng = random.Random(link.seed)  # noqa: S311 - only picks packets to drop
-        self._unlimited = [*devices.values()][-1]
         self._order = itertools.count()
-        self._in_flight: list[tuple[float, int, bool, int, bytes]] = []
-        """Heap of (due time, order, has passed the receiver's link, destination, packet)."""
+        self._in_flight: list[tuple[float, int, int, bytes]] = []
+        """Heap of (due time, order, destination, packet)."""
 
-        self._free_at: dict[tuple[int, str], float] = {}
+        self._free_at: dict[int, float] = {}
         self._disconnected: set[int] = set()
         self.packets = 0
         self.lost = 0
@@ -83,10 +77,8 @@ class NetworkEmulator:
         A packet that the host cannot accept right now is dropped, as it would be by a full queue.
         """
         while self._in_flight and self._in_flight[0][0] <= now:
-            due, _, has_arrived, to, buffer = heapq.heappop(self._in_flight)
-            if not has_arrived:
-                self._arrive(to, buffer, due)
-            elif to not in self._disconnected:
+            _, _, to, buffer = heapq.heappop(self._in_flight)
+            if to not in self._disconnected:
                 with contextlib.suppress(OSError):
                     os.write(to, buffer)
         return self._in_flight[0][0] if self._in_flight else None
@@ -117,27 +109,10 @@ class NetworkEmulator:
         if self._link.loss and self._rng.random() < self._link.loss:
             self.lost += 1
             return
-        if (due := self._transmit(device, "send", len(buffer), now)) == now:
-            self._arrive(to, buffer, now)
-        elif due is not None:
-            heapq.heappush(self._in_flight, (due, next(self._order), False, to, buffer))
-
-    def _arrive(self, to: int, buffer: bytes, now: float) -> None:
-        if (due := self._transmit(to, "receive", len(buffer), now)) is not None:
-            due += self._link.round_trip_s / 2
-            heapq.heappush(self._in_flight, (due, next(self._order), True, to, buffer))
-
-    def _transmit(self, device: int, direction: str, size: int, now: float) -> float | None:
-        """Queue bytes on a host's link, and return when they have passed, or None if dropped."""
-        start = max(now, self._free_at.get((device, direction), 0.0))
-        bytes_s = self._link.bytes_s if direction == "receive" else 0.0
-        if self._link.host_bytes_s:
-            bytes_s = 0.0 if device == self._unlimited else self._link.host_bytes_s
-            if start - now > self._link.queue_s:
-                self.lost += 1
-                return None
-        end = self._free_at[device, direction] = start + (size / bytes_s if bytes_s else 0.0)
-        return end
+        transfer_s = len(buffer) / self._link.bytes_s if self._link.bytes_s else 0.0
+        self._free_at[to] = max(now, self._free_at.get(to, 0.0)) + transfer_s
+        due = self._free_at[to] + self._link.round_trip_s / 2
+        heapq.heappush(self._in_flight, (due, next(self._order), to, buffer))
 
 
 def open_device(name: str, *, use_offload: bool) -> int:

@@ -71,15 +71,15 @@ def sync_option(default: SyncMode | None, text: str) -> Decorator:
     return click.option("--sync", type=modes, default=value, show_default=True, help=text)
 
 
-def work_option(known: Iterable[str]) -> Decorator:
-    """Return a decorator that adds `--work`. The command receives the names as `wanted`."""
-    names = tuple(known)
+def names_option(flag: str, known: tuple[str, ...], text: str) -> Decorator:
+    """Return a decorator that adds an option for some of the `known` names, by default all."""
 
-    def parse(_context: object, _parameter: object, text: str | None) -> list[str]:
-        return list(names) if text is None else parse_names("--work", text, names)
+    def parse(_context: object, _parameter: object, given: str) -> list[str]:
+        return parse_names(flag, given, known)
 
-    text = "Run only these workloads.  [default: all]"
-    return click.option("--work", "wanted", metavar="NAME,...", callback=parse, help=text)
+    return option(
+        flag, type=str, default=",".join(known), metavar="NAME,...", callback=parse, help=text
+    )
 
 
 data_option = option(
@@ -115,19 +115,10 @@ stream_options = combine(
         help="Give each record one of N 8-byte keys. Requires --stream.",
     ),
 )
-result_options = combine(
-    output_option,
-    click.option(
-        "--plot",
-        type=click.Path(path_type=Path, dir_okay=False),
-        metavar="FILE.svg",
-        help="Plot throughput over time and latency by percentile.",
-    ),
-)
 duration_options = combine(
     seconds_option("--seconds", 10.0, "Measure for N seconds."),
     seconds_option("--warmup", 2.0, "Warm up for N seconds before measuring.", minimum=0),
-    result_options,
+    output_option,
 )
 
 
@@ -198,27 +189,19 @@ def parse_names(flag: str, text: str, known: tuple[str, ...]) -> list[str]:
     return names
 
 
-def parse_record_sizes(text: str) -> tuple[int, ...]:
-    """Parse a comma-separated list of record sizes, keeping order and dropping duplicates."""
-    try:
-        sizes = tuple(dict.fromkeys(int(part) for part in text.split(",")))
-    except ValueError:
+def parse_integers(flag: str, text: str, most: int = SIZE_MAX) -> tuple[int, ...]:
+    """Parse a comma-separated list of sizes, keeping order and dropping duplicates."""
+    parts = [part.strip() for part in text.split(",")]
+    if not all(part.isdecimal() and 1 <= int(part) <= most for part in parts):
         raise CommandError(
-            f"invalid --size {text!r}: expected byte counts separated by commas", Status.USAGE
-        ) from None
-    if not all(1 <= size <= SIZE_MAX for size in sizes):
-        raise CommandError(
-            f"--size {text} is out of range: expected 1 to {SIZE_MAX:,} bytes", Status.USAGE
+            f"invalid {flag} {text!r}: expected numbers from 1 to {most:,}, separated by commas",
+            Status.USAGE,
         )
-    return sizes
+    return tuple(dict.fromkeys(map(int, parts)))
 
 
 def parse_client_settings(texts: Iterable[str]) -> dict[str, Scalar]:
-    """Parse `--set` values such as `entry_bytes_target=30000`; see `parse_settings`.
-
-    Raises:
-        CommandError: A name is not a client setting, or its value is invalid.
-    """
+    """Parse `--set` values such as `entry_bytes_target=30000`. Raises CommandError."""
     try:
         return parse_settings(ClientSettings(), texts)
     except ValueError as error:

@@ -28,13 +28,6 @@ ANSWER_S = 2.0
 StatusCallback = Callable[[str], None]
 """Replaces the text of the status line."""
 
-_ADD_GATEWAY: dict[str, Callable[[LocalCluster], None]] = {
-    "kafka": lambda local: local.add_gateways(1),
-    "kinesis": LocalCluster.add_kinesis_gateway,
-    "pulsar": LocalCluster.add_pulsar_gateway,
-}
-PROTOCOLS = tuple(_ADD_GATEWAY)
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterSpec:
@@ -69,7 +62,6 @@ class Target:
 
     cluster: str
     local: LocalCluster | None
-    show_status: StatusCallback
 
     @property
     def temporary(self) -> LocalCluster:
@@ -77,11 +69,11 @@ class Target:
         assert self.local is not None
         return self.local
 
-    async def start_gateway(self, protocol: str) -> Process:
-        """Add a gateway of a protocol to the temporary cluster, and wait until it is ready."""
+    async def start_gateway(self) -> Process:
+        """Add a Kafka gateway to the temporary cluster, and wait until it is ready."""
         local = self.temporary
         before = local.programs()
-        _ADD_GATEWAY[protocol](local)
+        local.add_gateways(1)
         (program,) = (each for each in local.programs() if each not in before)
         local.processes.append(process := Process(program, local.folder / f"{program.name}.log"))
         await process.ready()
@@ -123,7 +115,7 @@ async def target(spec: ClusterSpec, show_status: StatusCallback) -> AsyncIterato
     if spec.cluster is not None:
         # Fail early if the cluster is down. The clients would take much longer to time out.
         await inspect_cluster(spec.cluster)
-        yield Target(spec.cluster, None, show_status)
+        yield Target(spec.cluster, None)
         return
     shape = Shape(
         base_port=free_base_port(spec.sequencers + spec.chains * spec.replicas),
@@ -143,7 +135,7 @@ async def target(spec: ClusterSpec, show_status: StatusCallback) -> AsyncIterato
                 local.add_archivers(spec.archivers)
             await local.start()
             await local.serving()
-            yield Target(local.cluster, local, show_status)
+            yield Target(local.cluster, local)
         finally:
             await local.stop()
             local.close()

@@ -45,9 +45,6 @@ METRICS: dict[Workload, tuple[str, ...]] = {
 }
 """The metrics by which each workload is compared. The default is `RATE`."""
 
-READ_RECORDS = 20_000
-"""Number of records that the `read` workload reads repeatedly."""
-
 EVERYDAY_PARTITIONS = 4
 
 _PARALLEL_INFLIGHT = 32_768
@@ -151,10 +148,7 @@ class Testbed:
         hosts = None
         if network is not None:
             hosts = await network.create(stack)
-            if network.is_for_units:
-                setup = replace(setup, hosts=(hosts.own,) * 3, unit_hosts=hosts.hosts)
-            else:
-                setup = replace(setup, hosts=hosts.hosts)
+            setup = replace(setup, hosts=hosts.hosts)
         servers = resolve_name(f"{__package__}.peers.{CONTENDERS[name].servers}")(setup, folder)
         await servers.start(stack)
         return cls(servers, hosts)
@@ -167,7 +161,7 @@ async def run_trial(testbed: Testbed, common: PeerJob, case: Case) -> Trial:
     servers, job = testbed.servers, _job(common, case)
     await servers.prepare(job)
     job = structs.replace(job, target=servers.target)
-    if job.work in ("read", "backlog", "group"):
+    if job.work in ("backlog", "group"):
         job = structs.replace(job, count=(await run_client(_fill_job(job))).total)
     before = {} if job.work == "kill" else _cpu_s_by_role(servers)
     run = run_parallel if job.work in PARALLEL_WORKLOADS else run_client
@@ -211,8 +205,6 @@ def _job(common: PeerJob, case: Case) -> PeerJob:
 
 def _fill_job(job: PeerJob) -> PeerJob:
     """Return the producer's job that writes what `job` reads. A slow contender writes less."""
-    if job.work == "read":
-        return structs.replace(job, work="producer", count=READ_RECORDS, seconds=60.0)
     count = max(1, round(_BACKLOG_BYTES_PER_S * job.seconds / max(job.size, 256)))
     work: Workload = "everyday" if job.work == "group" else "producer"
     return structs.replace(job, work=work, count=count, seconds=2 * job.seconds)

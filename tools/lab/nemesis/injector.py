@@ -180,7 +180,7 @@ class FaultInjector:
     async def _reader_storm(self, seconds: float) -> None:
         cluster = self._cluster.cluster
         before = (await ask_health(cluster, _STATUS_S)).best.layout.units
-        async with storm("scan", STORM_READERS, {"CORFU_CLUSTER": cluster}) as readers:
+        async with storm(STORM_READERS, {"CORFU_CLUSTER": cluster}) as readers:
             self.at = time.monotonic()
             readers.start()
             await asyncio.sleep(seconds)

@@ -250,6 +250,7 @@ def _with_transactions(options: Options, seed: int) -> Options:
         options,
         archive_steps=(*steps, *["request_run"] * max(1, len(steps))),
         archive_step_gap_s=0.5,
+        row_expiry_s=generator("expiry", seed).choice((0, 1, 2)),
         # The usual clients read the whole log, and their checker knows no compaction.
         clients=0,
         archive_groups=False,

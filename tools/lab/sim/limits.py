@@ -66,7 +66,7 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "transactional.contention.LEASES_MAX": (1, 2),
     "transactional.contention.TURN_COMMITS": (1, 2),
     "transactional.table_cache.OWN_WRITES_MAX": (1, 4),
-    "transactional.row_cache.RECENT_RECORDS": (1, 8),
+    "transactional.row_cache.FIRST_PREFETCH_ROWS": (1, 8),
     "transactional.table_loader.CHECKPOINT_BYTES": (1000, 4000),
     "formats.table_checkpoint.PART_BYTES": (200, 1000),
     "transactional.processing.PROCESS_BATCH_SIZE": (2, 8),

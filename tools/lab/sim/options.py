@@ -382,6 +382,9 @@ class Options:
     table_tombstones_s: int = 1
     """Time for which the archive keeps the tombstones of tables."""
 
+    row_expiry_s: int = 0
+    """The time limit of a table whose rows a client writes around their expiry; 0 for none."""
+
     mirror: str = "off"
     """How the transactors' streams are mirrored to a second cluster, one of `MIRRORS`."""
 

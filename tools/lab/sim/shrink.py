@@ -177,6 +177,7 @@ def _simplifications(options: Options) -> Iterator[Callable[[Options], Options]]
         "cancel_share": (0.0,),
         "call_cancel_share": (0.0,),
         "transact_cancel_share": (0.0,),
+        "row_expiry_s": (0,),
         "cancelled_writes": (False,),
         "burst_calls": (0,),
         "network": (RELIABLE_NETWORK,),

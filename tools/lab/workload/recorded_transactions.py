@@ -17,7 +17,7 @@ gives the order of all commits, including those of clients that were killed:
 from __future__ import annotations
 
 import itertools
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
 from msgspec import msgpack
@@ -58,6 +58,10 @@ class RecordedTransaction:
         value = _text(await self.tx.get(table, key))
         self.steps.append(Get(table.name, key, value))
         return value
+
+    async def get_many(self, table: Table, keys: Sequence[str]) -> None:
+        """Read several rows together."""
+        self.steps += _gets(table, keys, await self.tx.get_many(table, keys))
 
     async def items(self, table: Table) -> dict[str, str]:
         """Read all rows whose keys have the recorder's prefix."""
@@ -139,6 +143,14 @@ class TransactionRecorder:
         self._save(invoked, self._new_name(), [Get(table.name, key, value)], Outcome.APPENDED)
         return value
 
+    async def get_many(
+        self, table: Table, keys: Sequence[str], *, timeout: float | None = None
+    ) -> None:
+        """Run `Table.get_many`, and record it as a transaction with these reads."""
+        invoked = self._recorder.now()
+        steps = _gets(table, keys, await table.get_many(keys, timeout=timeout))
+        self._save(invoked, self._new_name(), steps, Outcome.APPENDED)
+
     def handler(
         self, function: Callable[[RecordedTransaction, StreamRecord], Awaitable[object]]
     ) -> Callable[[Transaction, StreamRecord], Awaitable[None]]:
@@ -193,6 +205,10 @@ class TransactionRecorder:
 def input_name(record: StreamRecord) -> str:
     """Return the name of the commit that processes a record."""
     return f"input {record.position}"
+
+
+def _gets(table: Table, keys: Sequence[str], values: Sequence[bytes | None]) -> list[Step]:
+    return [Get(table.name, key, _text(value)) for key, value in zip(keys, values, strict=True)]
 
 
 def _text(value: bytes | None) -> str | None:

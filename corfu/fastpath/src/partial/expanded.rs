@@ -2,12 +2,10 @@
 
 use std::ops::Range;
 
-use crate::batches::{Record, decode_records};
-use crate::compression::{
-    BATCH_GZIP, CODEC_NONE, Dictionary, decompress, decompress_batch, dictionary_id,
-};
+use crate::batches::{ExpandedBatch, Record, decode_records, expand_batch};
+use crate::compression::{BATCH_GZIP, CODEC_NONE, Dictionary, decompress, dictionary_id};
 use crate::entry::{self, HEAD_BYTES};
-use crate::labels::{self, Label, Labels, SLOTS, slot_of};
+use crate::labels::{self, Label, SLOTS, slot_of};
 use crate::link::frame::Fields;
 
 /// An entry is sent whole if its wanted Kafka batches expand to more bytes or records than this.
@@ -17,8 +15,6 @@ const EXPANDED_RECORDS_MAX: usize = 1 << 17;
 const CODEC_LARGE: u8 = 128;
 const BATCH_RECORDS_MAX: u32 = 1 << 20;
 const BATCH_LABEL_BYTES: usize = 67;
-const BATCH_HEAD_BYTES: usize = 61;
-const APPEND_TIME: u8 = 8;
 
 /// The end of the year 9999. A record with a later time gets the time of its entry.
 const TIME_MS_END: i64 = 253_402_300_799_000;
@@ -181,23 +177,18 @@ impl Expanded {
             if !is_wanted(label.stream) {
                 continue;
             }
-            let (head, packed) = batch.split_at_checked(BATCH_HEAD_BYTES)?;
-            let number = |at: usize| Fields(&head[at..]).u32();
-            let is_valid = (number(8) as usize + 12, head[16]) == (batch.len(), 2)
-                && (number(23), number(57)) == (label.count - 1, label.count);
-            if !is_valid || self.rows.len() + label.count as usize > EXPANDED_RECORDS_MAX {
+            let ExpandedBatch { data: records, count, codec, first_ms, stamp_ms } =
+                expand_batch(batch, room)?;
+            if count != label.count || self.rows.len() + count as usize > EXPANDED_RECORDS_MAX {
                 return None;
             }
-            let (codec, mut times) = (head[22] & 7, Fields(&head[27..]));
-            let (first_ms, newest_ms) = (times.u64() as i64, times.u64() as i64);
-            let records = decompress_batch(codec, packed, room)?;
-            room = room.checked_sub(records.len())?;
+            room -= records.len();
             let bytes_per_us = if codec == BATCH_GZIP { 256 } else { 1024 };
             *spent_us += 5 + records.len() / bytes_per_us + label.count as usize / 16;
             self.is_compressed |= codec != CODEC_NONE;
             let mut added = Some(());
             decode_records(&records, label.count, first_ms, |record| {
-                let time_ms = if head[22] & APPEND_TIME == 0 { record.time_ms } else { newest_ms };
+                let time_ms = stamp_ms.unwrap_or(record.time_ms);
                 added = added.and(self.add_record(index, &label, &Record { time_ms, ..record }));
                 index += 1;
             })?;
@@ -243,8 +234,7 @@ impl Expanded {
 
     /// Returns the uncompressed partial entry with some of the rows.
     pub fn encode(&self, rows: &[&Row], entry: &[u8], by_key: bool) -> Vec<u8> {
-        let (mut labels, mut columns, mut headers) = (Labels::default(), 0, Vec::new());
-        for row in rows {
+        let labels = rows.iter().map(|row| {
             let label = Label {
                 stream: row.stream,
                 key: row.key.as_ref().map(|key| slice(&self.labels, key)),
@@ -252,14 +242,11 @@ impl Expanded {
                 time_us: row.time_us,
                 is_null: row.is_null,
             };
-            columns |= label.columns();
-            labels.push(&label);
-        }
-        let runs = rows.chunk_by(|one, next| one.stream == next.stream);
-        let runs: Vec<_> = runs.map(|run| [run[0].stream, run.len() as u32]).collect();
-        // The reader gets no batch label, from which it would compute the slot of a keyless record.
-        let slots: Vec<_> = rows.iter().map(|row| row.slot(by_key && self.has_batches)).collect();
-        labels.encode_with_slots(columns, &runs, &slots, 0, &mut headers);
+            // The reader gets no batch label, from which it would compute a keyless record's slot.
+            (row.slot(by_key && self.has_batches), label)
+        });
+        let mut headers = Vec::new();
+        labels::encode_decoded(labels, &mut headers);
         let data = self.data.as_deref().unwrap_or(entry);
         let records: Vec<_> = rows.iter().map(|row| (row.index, slice(data, &row.data))).collect();
         super::encode(self.timestamp_us, &headers, &records)

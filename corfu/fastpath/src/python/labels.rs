@@ -74,8 +74,14 @@ pub fn pairs<'py>(py: Python<'py>, label: &Label<'_>) -> PyResult<Bound<'py, PyT
     PyTuple::new(py, header_pairs(label.headers).expect("headers that were checked"))
 }
 
-/// Native version of `key_indexes` in `corfu/formats/labels.py`.
+/// Native version of `select_labels` in `corfu/formats/sparse.py`. None leaves the entry to that.
 #[pyfunction]
-pub fn key_indexes(column: &[u8], count: usize, hashes: Vec<u64>, mask: u64) -> Option<Vec<usize>> {
-    crate::labels::key_indexes(column, count, &hashes, mask)
+pub fn select_labels(
+    runs: Option<Vec<(u32, u32)>>,
+    columns: &[u8],
+    count: usize,
+    hashes: Vec<u64>,
+    mask: u64,
+) -> Option<(Vec<usize>, Vec<u8>)> {
+    crate::labels::select(runs, columns, count, |hash| hashes.contains(&(hash & mask)))
 }

@@ -150,7 +150,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(postings::merge_totals, module)?)?;
     module.add_function(wrap_pyfunction!(postings::label_streams, module)?)?;
     module.add_function(wrap_pyfunction!(postings::has_term, module)?)?;
-    module.add_function(wrap_pyfunction!(labels::key_indexes, module)?)?;
+    module.add_function(wrap_pyfunction!(labels::select_labels, module)?)?;
     module.add_class::<tail::JournalTail>()?;
     module.add_class::<early_notices::EarlyNotices>()?;
     module.add_class::<unit::Unit>()?;

@@ -1,10 +1,14 @@
 //! The terms under which the stream index lists an entry. Mirrors `storage_units/storage/terms.py`,
 //! which defines them.
 
+use std::iter::repeat_n;
+
 use twox_hash::XxHash3_64;
 
 use super::recent_streams::{ENTRY_HEAD_BYTES, Filter, RUN_BYTES, SUMMARY_BYTES};
+use crate::batches::{decode_records, expand_batch};
 use crate::compression::decompress;
+use crate::entry;
 use crate::link::frame::Fields;
 
 const UNKNOWN_STREAMS: u64 = 0;
@@ -13,6 +17,14 @@ const STREAM: u64 = 2 << 32;
 const KEY: u64 = 1 << 39;
 const MULTIPLIER: u64 = 0x9E37_79B9_7F4A_7C15;
 const KEY_TERMS_MAX: usize = 256;
+
+/// The keys of an entry's Kafka batches are unknown if these have more bytes or records than this.
+const EXPANDED_BYTES_MAX: usize = 16 << 20;
+const EXPANDED_RECORDS_MAX: usize = 1 << 18;
+
+/// They are also unknown if the batches have this many times the entry's size. A unit limits the
+/// bytes that it handles in one step, and this lets that limit the time too.
+const EXPANSION_MAX: usize = 64;
 
 const COLUMN_RUNS: u8 = 1;
 const COLUMN_KEYS: u8 = 3;
@@ -101,9 +113,21 @@ fn add_decoded(entry: &[u8], add: &mut impl FnMut(u64)) -> Option<()> {
         return None;
     }
     let count: usize = runs.clone().map(|(_, records)| records).sum();
+    if columns.batches.is_some() {
+        let streams = runs.clone().flat_map(|(stream, batches)| repeat_n(stream, batches));
+        let key_terms = batch_terms(entry, count, streams);
+        for (stream, _) in runs {
+            add(STREAM | u64::from(stream));
+            if key_terms.is_none() {
+                add(UNKNOWN_KEYS | u64::from(stream));
+            }
+        }
+        key_terms.into_iter().flatten().for_each(add);
+        return Some(());
+    }
     let (lengths, mut keys) = match columns.keys {
-        Some(column) if columns.batches.is_none() => column.split_at_checked(4 * count)?,
-        _ => Default::default(),
+        Some(column) => column.split_at_checked(4 * count)?,
+        None => Default::default(),
     };
     let mut lengths = lengths.as_chunks().0.iter().map(|length| u32::from_be_bytes(*length));
     let total: u64 = lengths.clone().filter(|length| *length != NULL).map(u64::from).sum();
@@ -112,9 +136,6 @@ fn add_decoded(entry: &[u8], add: &mut impl FnMut(u64)) -> Option<()> {
     }
     for (stream, records) in runs {
         add(STREAM | u64::from(stream));
-        if columns.batches.is_some() {
-            add(UNKNOWN_KEYS | u64::from(stream));
-        }
         for length in lengths.by_ref().take(records).filter(|length| *length != NULL) {
             let (key, rest) = keys.split_at(length as usize);
             add(key_term(stream, XxHash3_64::oneshot(key)));
@@ -122,6 +143,26 @@ fn add_decoded(entry: &[u8], add: &mut impl FnMut(u64)) -> Option<()> {
         }
     }
     Some(())
+}
+
+/// Returns the terms of the keys in an entry's `count` Kafka batches, given the stream of each.
+/// Returns None if the batches are malformed or too large.
+fn batch_terms(entry: &[u8], count: usize, streams: impl Iterator<Item = u32>) -> Option<Vec<u64>> {
+    let (_, places) = entry::records(entry).filter(|(_, places)| places.len() == count + 1)?;
+    let mut bytes_left = EXPANDED_BYTES_MAX.min(EXPANSION_MAX * entry.len());
+    let (mut terms, mut records_left) = (Vec::new(), EXPANDED_RECORDS_MAX);
+    for (stream, at) in streams.zip(places.windows(2)) {
+        let batch = expand_batch(&entry[at[0] as usize..at[1] as usize], bytes_left)?;
+        bytes_left -= batch.data.len();
+        records_left = records_left.checked_sub(batch.count as usize)?;
+        terms.reserve(batch.count as usize);
+        decode_records(&batch.data, batch.count, batch.first_ms, |record| {
+            if let Some(key) = record.key {
+                terms.push(key_term(stream, XxHash3_64::oneshot(key)));
+            }
+        })?;
+    }
+    Some(terms)
 }
 
 /// The label columns that determine an entry's terms and counts.

@@ -4,9 +4,8 @@ import random
 
 import pytest
 
-from corfu.messages import GuardedInfo, GuardedKind
 from corfu.stream_records import StreamRecord
-from corfu.transactional.row_versions import EvictedKeys, RowVersions
+from corfu.transactional.row_versions import RowVersions
 from corfu.types import Position
 
 KEYS = [b"%d" % n for n in range(6)]
@@ -16,7 +15,7 @@ KEYS = [b"%d" % n for n in range(6)]
 @pytest.mark.parametrize("seed", range(40))
 def test_cached_version_is_right_in_every_snapshot_of_its_range(seed):
     rng, records, states = random.Random(seed), [], [{}]
-    rows = RowVersions(GuardedInfo("t", 1, GuardedKind.TABLE, 0), EvictedKeys(8), 0)
+    rows = RowVersions(0)
 
     def mark(key, end):
         return max((r.position.offset + 1 for r in records[:end] if r.key == key), default=0)
@@ -32,14 +31,17 @@ def test_cached_version_is_right_in_every_snapshot_of_its_range(seed):
             rows.put(key, states[snapshot].get(key), mark(key, snapshot), snapshot)
         elif action < 0.7:
             rows.apply_row_marks([key], [mark(key, snapshot)], snapshot)
-        elif action < 0.88:
-            rows.apply_scanned(records[rows.scanned_until : snapshot], snapshot)
-            if action < 0.82:
-                rows.finish_scan(snapshot)
+        elif action < 0.85:
+            start = rng.choice((rows.scanned_until, rng.randint(0, tail)))
+            rows.apply_scanned(records[start:snapshot], start, snapshot)
+        elif action < 0.91:
+            # Compaction may have removed the replaced records and the tombstones.
+            last = {each.key: each for each in records[:snapshot]}
+            rows.load([each for each in last.values() if each.data], snapshot)
         elif action < 0.97:
-            rows.evict(rng.randrange(1500))
+            rows.evict(rng.randrange(3000))
         else:
-            rows.reset_scan()
+            rows.restart_scan(snapshot)
         for key in rng.sample(KEYS, 3):
             if row := rows.get(key):
                 assert {state.get(key) for state in states[row.since : row.until + 1]} == {

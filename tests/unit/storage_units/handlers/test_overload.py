@@ -12,10 +12,12 @@ from corfu.messages import (
     Entries,
     Inspect,
     Inspected,
+    LastOfKeysAre,
     Probed,
     Read,
     ReadDelayed,
     ReadFiltered,
+    ReadLastOfKeys,
     Sealed,
     Trimmed,
     Written,
@@ -164,6 +166,14 @@ def test_retransmitted_read_is_served_once_and_its_client_is_told_to_wait():
     assert turns.send(scans[-1]) + turns.replies() == [], "it crossed the reply"
     turns.bench.now += 0.03
     assert kinds(turns.send(scans[-1]) + turns.replies()) == [Entries], "the reply was lost"
+
+
+def test_lookup_of_keys_is_not_repeated_for_a_retransmission_that_crossed_its_reply():
+    turns, lookup = Turns(), ReadLastOfKeys(id_of(0), 1, 0, ENTRIES, 1, (5, 6))
+    assert kinds(turns.send(lookup) + turns.replies()) == [LastOfKeysAre]
+    assert turns.send(lookup) + turns.replies() == []
+    turns.bench.now += 0.03
+    assert kinds(turns.send(lookup) + turns.replies()) == [LastOfKeysAre], "the reply was lost"
 
 
 def test_client_is_told_to_wait_at_once_if_the_queue_moves_slowly():

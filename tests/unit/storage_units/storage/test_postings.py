@@ -8,7 +8,8 @@ from array import array
 import pytest
 
 from corfu.fastpath import native
-from corfu.formats.entry import CODEC_ZSTD_DICTIONARY, encode_entry, headers_of
+from corfu.formats.batches import Codec
+from corfu.formats.entry import CODEC_ZSTD_DICTIONARY, encode_entry, head_of, headers_of
 from corfu.formats.filters import key_filter
 from corfu.formats.labels import (
     BatchLabel,
@@ -20,6 +21,7 @@ from corfu.formats.large import LargeAppend
 from corfu.storage_units.storage import memory
 from corfu.storage_units.storage.postings import OFFSET_BITS, POSTING_MAX, SPAN_MAX, sections_of
 from corfu.storage_units.storage.terms import entry_terms, filter_terms
+from tests.unit.corfu.batching import RECORDS, entry_of
 from tests.unit.storage_units.indexed_unit import keyed_entry
 
 needs_native = pytest.mark.skipif(native() is None, reason="the fast path is not available")
@@ -64,6 +66,34 @@ def test_entry_with_unknown_keys_matches_every_key_of_its_stream(implementation,
     assert not implementation.has_term(entry, terms_of(2, b"a"))
 
 
+@pytest.mark.parametrize("codec", Codec)
+def test_kafka_batches_match_only_their_own_streams_and_keys(implementation, codec):
+    other = [(b"other", b"", (), 0)]
+    entry = entry_of((1, 0, RECORDS), (1, 256, RECORDS[1:2]), (2, 0, other), codec=codec)
+    for stream, key in ((1, b"user-9"), (1, b""), (2, b"other")):
+        assert implementation.has_term(entry, terms_of(stream, key))
+        assert not implementation.has_term(entry, terms_of(3 - stream, key))
+    assert [implementation.has_term(entry, terms_of(each)) for each in (2, 3)] == [True, False]
+    assert implementation.has_term(head_of(entry), terms_of(1, b"other"))
+
+
+def test_kafka_batches_that_expand_too_far_match_every_key(implementation):
+    entry = entry_of(*[(1, 0, [(b"a", bytes(9 << 20), (), 0)])] * 6, codec=Codec.ZSTD)
+    assert implementation.has_term(entry, terms_of(1, b"other"))
+
+
+@needs_native
+def test_fast_path_does_not_expand_a_small_entry_to_a_megabyte():
+    entry = entry_of((1, 0, [(b"a", bytes(1 << 20), (), 0)]), codec=Codec.ZSTD)
+    assert native().has_term(entry, terms_of(1, b"other"))
+
+
+@needs_native
+def test_kafka_batches_of_too_many_records_match_every_key(implementation):
+    entry = entry_of(*[(1, 0, [(b"a", None, (), 0)] * 1000)] * 263, codec=Codec.ZSTD)
+    assert implementation.has_term(entry, terms_of(1, b"other"))
+
+
 def main_entry():
     labels = headers_of(keyed_entry([(1, b"a"), (2, b"b")]))
     return LargeAppend([b"data"] * 2, labels, 0).main_entry([1])
@@ -76,8 +106,9 @@ def test_main_entry_matches_only_the_keys_that_it_lists(implementation):
 
 
 @needs_native
-def test_terms_of_damaged_main_entries_agree():
-    whole = main_entry()
+@pytest.mark.parametrize("kind", ["main", "kafka"])
+def test_terms_of_damaged_entries_agree(kind):
+    whole = main_entry() if kind == "main" else entry_of((1, 0, RECORDS), (2, 0, RECORDS[2:]))
     for at in range(len(whole)):
         changed = [whole[:at] + bytes((byte,)) + whole[at + 1 :] for byte in (0, 1, 255)]
         for entry in (whole[:at], *changed):

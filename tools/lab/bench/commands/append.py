@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pathlib import Path
+from functools import partial
 from typing import Any
 
 import click
@@ -10,7 +10,7 @@ import click
 from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.tools.cli.common.failure import STATUS_HELP
 from corfu.tools.cli.common.options import number_option
-from corfu.tools.lab.bench.benchmark import make_plan, measure
+from corfu.tools.lab.bench.benchmark import measure_cluster
 from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.options import (
     clients_option,
@@ -23,9 +23,8 @@ from corfu.tools.lab.bench.options import (
     stream_options,
     target_options,
 )
-from corfu.tools.lab.bench.report import on_cluster, run_and_exit
-from corfu.tools.lab.bench.stats.result import BenchResult
-from corfu.tools.lab.bench.target import ClusterSpec, Target
+from corfu.tools.lab.bench.report import run_and_exit
+from corfu.tools.lab.bench.target import ClusterSpec
 
 APPEND_INFLIGHT = 4096
 
@@ -37,7 +36,7 @@ Examples:
   corfu bench append --size 100 --clients 4       four producer processes
   corfu bench append --rate 5000                  latency at 5,000 appends per second
   corfu bench append --stream s --keys 10000      keyed records on a stream
-  corfu bench append --chains 4 --plot append.svg
+  corfu bench append --chains 4 --seconds 60
   corfu bench append --cluster 10.0.0.1:9700,10.0.0.2:9700 -o json
 
 Each client is one Python process with one connection. It keeps --inflight records in flight, with
@@ -73,7 +72,6 @@ def append(
     batch: int,
     awaited: bool,
     output: str,
-    plot: Path | None,
     **options: Any,
 ) -> None:
     """Measure append throughput and latency."""
@@ -83,22 +81,16 @@ def append(
     if batch * options["size"] > LARGE_BYTES_MAX:
         raise click.UsageError(f"--batch times --size must be at most {LARGE_BYTES_MAX:,} bytes")
     submit = batch == 1 and options["inflight"] > 1 and not options["rate"] and not awaited
-    plan = make_plan("append", {**options, "batch": batch, "submit": submit})
-
-    async def work(target: Target) -> BenchResult:
-        job = JobSpec(
-            kind=JobKind.APPEND,
-            cluster=target.cluster,
-            size=options["size"],
-            inflight=options["inflight"],
-            batch=batch,
-            submit=submit,
-            stream=stream,
-            keys=keys,
-            rate=options["rate"],
-            settings=options["set"],
-        )
-        clients = [("client", job)] * options["clients"]
-        return await measure(plan, target, clients)
-
-    run_and_exit(on_cluster(spec, work), output, plot)
+    job = JobSpec(
+        kind=JobKind.APPEND,
+        size=options["size"],
+        inflight=options["inflight"],
+        batch=batch,
+        submit=submit,
+        stream=stream,
+        keys=keys,
+        rate=options["rate"],
+        settings=options["set"],
+    )
+    settings, jobs = {**options, "batch": batch, "submit": submit}, [job] * options["clients"]
+    run_and_exit(partial(measure_cluster, "append", settings, jobs, spec), output)

@@ -1,4 +1,4 @@
-"""`corfu bench compare`: the same workloads on this log, its gateway, Kafka, NATS and Redis."""
+"""`corfu bench compare`: the same workloads on this log, its gateway, Kafka and NATS."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from corfu.tools.lab.bench.emulated_hosts import unavailable_reason
 from corfu.tools.lab.bench.options import (
     compared_sync_option,
     data_option,
+    parse_integers,
     parse_names,
-    parse_record_sizes,
 )
 from corfu.tools.lab.bench.peers.base import (
     FSYNC_WORKLOADS,
@@ -44,7 +44,7 @@ from corfu.tools.lab.bench.trials import METRICS, RATE, Case, Trial
 from corfu.types import SyncMode
 
 WORKLOADS: tuple[Workload, ...] = (
-    "producer", "serial", "read", "backlog", "everyday", "group", "latency",
+    "producer", "serial", "backlog", "everyday", "group", "latency",
     *FSYNC_WORKLOADS, *PARALLEL_WORKLOADS,
 )  # fmt: skip
 
@@ -71,7 +71,6 @@ EPILOG = f"""\
 Workloads:
   producer   one process appends with many records in flight: records/s
   serial     one append at a time: p50, p99
-  read       one reader scans 20,000 records repeatedly: records/s
   backlog    one reader reads 100 MB per second of --seconds once: records/s
   everyday   blocking calls, JSON events with a key and a header, zstd, in order: records/s
   group      a group member takes those events one at a time: records/s
@@ -85,29 +84,26 @@ Workloads:
 \b
 Peers:
   nats       3 servers, file-backed JetStream with 3 replicas, publish_async; needs nats-server
-  redis      1 Redis server with an append-only file, pipelined XADD; needs redis-server
-  kafka      3 servers started from --libs and warmed up, or the brokers at --kafka; acks=all
+  kafka      3 servers started from --libs and warmed up; acks=all
 
 \b
 Durability:
-  --sync os      nats: its defaults; redis: appendfsync everysec; kafka: the brokers' settings
-  --sync always  nats: sync_interval "always"; redis: appendfsync always; kafka: flush.messages=1
+  --sync os      nats: its defaults; kafka: its defaults
+  --sync always  nats: sync_interval "always"; kafka: flush.messages=1
 
 \b
 Examples:
   corfu bench compare                               every peer available on this machine
   corfu bench compare --with nats --size 1024,100 --rounds 5
-  corfu bench compare --with nats,redis --sync always --work producer -o json
-  corfu bench compare --with kafka --kafka 127.0.0.1:9092
+  corfu bench compare --with nats --sync always --work producer -o json
   corfu bench compare --suite --with kafka,nats --libs kafka_2.13-4.1.0/libs --save run.json
   corfu bench compare --emulate-hosts --with nats --work producer,backlog --size 100000
   corfu bench compare --load run.json --plot run.svg
 
 The servers run on this machine in temporary folders, and are stopped afterwards. They use loopback
 unless --emulate-hosts is given. `corfu-keys` is `corfu` on a cluster that requires access keys.
-`corfu` appends one record per call, and `corfu-many` appends a whole entry per call. Each round
-measures every contender once. Ratios are computed within each round, and reported as the median,
-minimum and maximum over all rounds. Requires `pip install 'corfu-log[bench]'`.
+Each round measures every contender once. Ratios are computed within each round, and reported as the
+median, minimum and maximum over all rounds. Requires `pip install 'corfu-log[bench]'`.
 
 {STATUS_HELP}"""
 
@@ -135,7 +131,7 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
     "--emulate-hosts",
     is_flag=True,
     help="Run the servers in three network namespaces, on links with an MTU of 1,500. "
-    "Requires Linux and root, and excludes Redis.",
+    "Requires Linux and root.",
 )
 @click.option("--gateway", is_flag=True, help="Also measure Kafka's client on a gateway.")
 @option("--rounds", default=3, help="Run N rounds.")
@@ -156,12 +152,6 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
 @compared_sync_option
 @number_option("--chains", 8, 1, "Start N chains of 3 units.")
 @libs_option
-@click.option("--kafka", metavar="HOST:PORT", help="Use this Kafka broker.")
-@click.option(
-    "--kafka-topic",
-    metavar="NAME",
-    help="Write to this existing topic, and keep it.  [default: temporary topics]",
-)
 @data_option
 @option("--save", type=_FILE, metavar="FILE.json", help="Also write the JSON result to a file.")
 @option("--load", type=_FILE, metavar="FILE.json", help="Report a saved result without running.")
@@ -203,28 +193,22 @@ _SETTINGS = ("sync", "chains", "rounds", "seconds", "inflight", "rate")
 
 def _plan(options: dict[str, Any], results: ComparisonResults) -> ComparisonPlan:
     """Return the plan for the options, and note the unavailable peers in `results`."""
-    if options["libs"] and (options["kafka"] or options["kafka_topic"]):
-        raise CommandError("--libs cannot be used with --kafka or --kafka-topic", Status.USAGE)
-    peers = _select_peers(options["peers"], has_kafka=bool(options["libs"] or options["kafka"]))
-    if options["emulate_hosts"]:
-        peers = _for_emulated_hosts(peers, options)
+    peers = _select_peers(options["peers"], has_kafka=bool(options["libs"]))
+    if options["emulate_hosts"] and (reason := unavailable_reason(needs_emulator=False)):
+        raise CommandError(reason, Status.LOCAL)
     results.left_out = unavailable(peers, is_required=options["peers"] is not None)
-    ours = ["corfu", "corfu-keys" if options["suite"] else "corfu-many"]
+    ours = ["corfu", "corfu-keys"] if options["suite"] else ["corfu"]
     if options["suite"] or options["gateway"]:
         unavailable(["gateway"], is_required=True)
         ours.append("gateway")
-    cases, setup = _cases(options), Setup(sync=SyncMode(options["sync"]), chains=options["chains"])
-    kafka = Setup(
-        sync=setup.sync,
-        java=java_for(options["libs"]) if options["libs"] else (),
-        kafka=options["kafka"],
-        kafka_topic=options["kafka_topic"],
+    java = java_for(options["libs"]) if options["libs"] else ()
+    cases, setup = (
+        _cases(options),
+        Setup(sync=SyncMode(options["sync"]), chains=options["chains"], java=java),
     )
-    if kafka.kafka_topic is not None:
-        cases = _for_existing_topic(cases, is_suite=options["suite"])
     return ComparisonPlan(
         sides=tuple(
-            Side(name, name, kafka if name == "kafka" else setup, cases_for(name, cases))
+            Side(name, name, setup, cases_for(name, cases))
             for name in (*ours, *peers)
             if name not in results.left_out
         ),
@@ -242,7 +226,7 @@ def _cases(options: dict[str, Any]) -> list[Case]:
     if options["suite"]:
         return [Case(case.work, case.size, case.seconds * seconds) for case in SUITE]
     works = parse_names("--work", options["work"], WORKLOADS)
-    sizes = parse_record_sizes(options["size"])
+    sizes = parse_integers("--size", options["size"])
     return [
         Case(work, size, seconds)
         for work in sorted((work for work in WORKLOADS if work in works), key=works.index)
@@ -250,37 +234,13 @@ def _cases(options: dict[str, Any]) -> list[Case]:
     ]
 
 
-def _for_existing_topic(cases: list[Case], *, is_suite: bool) -> list[Case]:
-    """Omit the suite's cases that configure their own topic, and refuse such a `--work`."""
-    own = [case for case in cases if case.work in (*FSYNC_WORKLOADS, *PARALLEL_WORKLOADS)]
-    if own and not is_suite:
-        raise CommandError(
-            f"--work {own[0].work} creates its own topic: omit --kafka-topic", Status.USAGE
-        )
-    return [case for case in cases if case not in own]
-
-
-def _for_emulated_hosts(peers: Sequence[str], options: dict[str, Any]) -> list[str]:
-    """Return the peers that can run on emulated hosts. Raises CommandError."""
-    if options["kafka"]:
-        raise CommandError("--emulate-hosts cannot be used with --kafka: use --libs", Status.USAGE)
-    if options["peers"] is not None and "redis" in peers:
-        raise CommandError(
-            "--emulate-hosts cannot be used with redis, which is measured on a Unix socket",
-            Status.USAGE,
-        )
-    if reason := unavailable_reason(needs_emulator=False):
-        raise CommandError(reason, Status.LOCAL)
-    return [name for name in peers if name != "redis"]
-
-
 def _select_peers(text: str | None, *, has_kafka: bool) -> Sequence[str]:
-    """Return the peers named by `--with`. The default is all, but Kafka needs brokers."""
+    """Return the peers named by `--with`. The default is all, but Kafka needs its jars."""
     if text is None:
         return [name for name in PEERS if name != "kafka" or has_kafka]
     names = parse_names("--with", text, PEERS)
     if "kafka" in names and not has_kafka:
-        raise CommandError("--with kafka needs --kafka HOST:PORT or --libs DIR", Status.USAGE)
+        raise CommandError("--with kafka needs --libs DIR", Status.USAGE)
     return names
 
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import secrets
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import click
 
 from corfu.tools.cli.common.failure import STATUS_HELP
-from corfu.tools.lab.bench.benchmark import make_plan, measure
+from corfu.tools.lab.bench.benchmark import measure_cluster
 from corfu.tools.lab.bench.jobs.base import STAMPED_BYTES_MIN, TAG_BYTES, JobKind, JobSpec
 from corfu.tools.lab.bench.options import (
     clients_option,
@@ -21,9 +20,9 @@ from corfu.tools.lab.bench.options import (
     size_option,
     target_options,
 )
-from corfu.tools.lab.bench.report import on_cluster, run_and_exit
+from corfu.tools.lab.bench.report import run_and_exit
 from corfu.tools.lab.bench.stats.result import BenchResult
-from corfu.tools.lab.bench.target import ClusterSpec, Target
+from corfu.tools.lab.bench.target import ClusterSpec, StatusCallback
 
 FOLLOW_INFLIGHT = 64
 
@@ -52,31 +51,27 @@ is the producer's wait for the acknowledgement, and the ratio compares the two m
 @set_option
 @duration_options
 @target_options
-def follow(spec: ClusterSpec, output: str, plot: Path | None, **options: Any) -> None:
+def follow(spec: ClusterSpec, output: str, **options: Any) -> None:
     """Measure the delay from an append to its delivery to a follower."""
     if not options["rate"]:
         options["inflight"] = 1
-    plan = make_plan("follow", options)
+    tag = secrets.token_hex(TAG_BYTES)
+    producer = JobSpec(
+        kind=JobKind.APPEND,
+        role="producer",
+        size=options["size"],
+        inflight=options["inflight"],
+        rate=options["rate"],
+        settings=options["set"],
+        tag=tag,
+    )
+    follower = JobSpec(kind=JobKind.FOLLOW, role="follower", tag=tag, settings=options["set"])
+    jobs = [producer, *[follower] * options["clients"]]
 
-    async def work(target: Target) -> BenchResult:
-        tag = secrets.token_hex(TAG_BYTES)
-        producer = JobSpec(
-            kind=JobKind.APPEND,
-            cluster=target.cluster,
-            size=options["size"],
-            inflight=options["inflight"],
-            rate=options["rate"],
-            settings=options["set"],
-            tag=tag,
-        )
-        follower = JobSpec(
-            kind=JobKind.FOLLOW, cluster=target.cluster, tag=tag, settings=options["set"]
-        )
-        followers = [("follower", follower)] * options["clients"]
-        result = await measure(plan, target, [("producer", producer), *followers])
-        return with_delay_ratio(result)
+    async def work(show_status: StatusCallback) -> BenchResult:
+        return with_delay_ratio(await measure_cluster("follow", options, jobs, spec, show_status))
 
-    run_and_exit(on_cluster(spec, work), output, plot)
+    run_and_exit(work, output)
 
 
 def with_delay_ratio(result: BenchResult) -> BenchResult:

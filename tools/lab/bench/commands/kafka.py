@@ -20,8 +20,8 @@ from corfu.tools.lab.bench.comparison_command import (
 from corfu.tools.lab.bench.options import (
     compared_sync_option,
     data_option,
+    parse_integers,
     parse_names,
-    parse_record_sizes,
     seconds_option,
 )
 from corfu.tools.lab.bench.peers.base import PeerJob, Setup, Workload
@@ -96,7 +96,7 @@ def kafka(
     **options: Any,
 ) -> None:
     """Compare gateways with Apache Kafka, using the same Kafka clients."""
-    works, sizes = parse_names("--work", work, tuple(WORKLOADS)), parse_record_sizes(size)
+    works, sizes = parse_names("--work", work, tuple(WORKLOADS)), parse_integers("--size", size)
     if not all("=" in text for text in texts):
         raise CommandError("--set takes NAME=VALUE, such as linger.ms=20", Status.USAGE)
     if "kill" in works and options["gateways"] < 2:

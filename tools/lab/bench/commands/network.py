@@ -16,7 +16,7 @@ from corfu.tools.lab.bench.comparison import ComparisonPlan, ComparisonResults, 
 from corfu.tools.lab.bench.comparison_command import parse_numbers, run_comparison, unavailable
 from corfu.tools.lab.bench.emulated_hosts import Network, unavailable_reason
 from corfu.tools.lab.bench.network_emulator import LinkProperties
-from corfu.tools.lab.bench.options import compared_sync_option, parse_names, parse_record_sizes
+from corfu.tools.lab.bench.options import compared_sync_option, parse_integers, parse_names
 from corfu.tools.lab.bench.peers.base import PeerJob, Setup
 from corfu.tools.lab.bench.report import print_report
 from corfu.tools.lab.bench.stats.formatting import count_text, duration_text
@@ -122,7 +122,7 @@ def network(
     names = parse_names("--with", contenders or ",".join(NETWORK_CONTENDERS), NETWORK_CONTENDERS)
     left_out = unavailable(names, is_required=contenders is not None)
     pairs = list(itertools.product(links, (name for name in names if name not in left_out)))
-    settings["sizes"] = parse_record_sizes(settings["sizes"])
+    settings["sizes"] = parse_integers("--size", settings["sizes"])
     settings["warm_s"] = 1.0 + 4 * max(link.round_trip_s for link in links)
     sides = tuple(side for link, name in pairs for side in _sides(link, name, settings))
     results = ComparisonResults()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,21 +12,20 @@ import click
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.common.options import option
 from corfu.tools.cli.local.local_cluster import LocalCluster
-from corfu.tools.lab.bench.benchmark import make_plan, measure, prepare
+from corfu.tools.lab.bench.benchmark import measure, measure_cluster
 from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.options import (
     clients_option,
     duration_options,
-    inflight_option,
     parse_stream_options,
     set_option,
     size_option,
     stream_options,
     target_options,
 )
-from corfu.tools.lab.bench.report import on_cluster, run_and_exit
+from corfu.tools.lab.bench.report import run_and_exit
 from corfu.tools.lab.bench.stats.result import BenchResult
-from corfu.tools.lab.bench.target import ClusterSpec, Target
+from corfu.tools.lab.bench.target import ClusterInfo, ClusterSpec, StatusCallback, target
 
 MEGABYTES = 64
 """Default amount of data. It fits in the memory of the units of two chains."""
@@ -35,18 +33,17 @@ MEGABYTES = 64
 COLD_MEGABYTES = 256
 FILL_CALL_BYTES = 48 << 10
 FILL_INFLIGHT = 32
+FILL_S_MAX = 600.0
 
 READ_EPILOG = f"""\
 \b
 Examples:
   corfu bench read                                  scan 64 MB repeatedly, from memory
   corfu bench read --cold --megabytes 1000          scan once, from disk
-  corfu bench read --random --inflight 64           read single entries at random offsets
   corfu bench read --cluster 127.0.0.1:9700 --seconds 30     scan an existing log
 
 A temporary cluster is filled first. A cluster named by --cluster is read as it is, unless
---megabytes is given. Latency is the wait for the next batch of a scan, or with --random the
-duration of one `log.read` call. CPU is per record read.
+--megabytes is given. Latency is the wait for the next batch of a scan. CPU is per record read.
 
 With --cold, the temporary cluster is stopped after it is filled, its files are evicted from the
 page cache, and it is restarted. Each client then reads the log once.
@@ -57,8 +54,6 @@ page cache, and it is restarted. Each client then reads the log once.
 @click.command(epilog=READ_EPILOG)
 @size_option()
 @clients_option("Run N reader processes.")
-@click.option("--random", is_flag=True, help="Read entries at random offsets; do not scan.")
-@inflight_option("Keep N reads in flight per client, with --random.", 1)
 @option(
     "--megabytes",
     type=click.IntRange(1, 1_000_000),
@@ -72,59 +67,59 @@ page cache, and it is restarted. Each client then reads the log once.
 @target_options
 def read(
     spec: ClusterSpec,
-    random: bool,
     megabytes: int | None,
     cold: bool,
     output: str,
-    plot: Path | None,
     **options: Any,
 ) -> None:
     """Measure read throughput and latency."""
     stream, keys = parse_stream_options(options)
-    if stream and random:
-        raise click.UsageError("--random reads entries of all streams: omit --stream")
     if cold and spec.cluster is not None:
         raise CommandError(
             "--cold restarts the cluster and cannot be used with --cluster", Status.USAGE
         )
     if megabytes is None and spec.cluster is None:
         megabytes = COLD_MEGABYTES if cold else MEGABYTES
-    if cold and not random:
+    if cold:
         # Skip the warm-up, since each entry is read from disk only once.
         options["warmup"] = 0.0
-    settings = {**options, "random": random, "cold": cold, "megabytes": megabytes}
-    plan = make_plan("read", settings)
+    settings = {**options, "cold": cold, "megabytes": megabytes}
+    job = JobSpec(kind=JobKind.SCAN, once=cold, stream=stream, settings=options["set"])
 
-    async def work(target: Target) -> BenchResult:
-        if megabytes is not None:
-            fill = replace(fill_spec(target, options["size"], megabytes), stream=stream, keys=keys)
-            await prepare(target, [("producer", fill)])
-        if cold:
-            target.show_status("restarting the cluster with a cold page cache")
-            await restart_cold(target.temporary)
-        job = JobSpec(
-            kind=JobKind.READ if random else JobKind.SCAN,
-            cluster=target.cluster,
-            inflight=options["inflight"],
-            once=cold,
-            stream=stream,
-            settings=options["set"],
-        )
-        return await measure(plan, target, [("client", job)] * options["clients"])
+    async def work(show_status: StatusCallback) -> BenchResult:
+        async with target(spec, show_status) as running:
+            if megabytes is not None:
+                show_status("appending")
+                await fill(running.cluster, options["size"], megabytes, stream, keys)
+            if cold:
+                show_status("restarting the cluster with a cold page cache")
+                await restart_cold(running.temporary)
+            jobs, filled = [job] * options["clients"], ClusterSpec(cluster=running.cluster)
+            return await measure_cluster("read", settings, jobs, filled, show_status)
 
-    run_and_exit(on_cluster(spec, work), output, plot)
+    run_and_exit(work, output)
 
 
-def fill_spec(target: Target, size: int, megabytes: int) -> JobSpec:
-    """Return the spec of a producer that appends `megabytes` of records and exits."""
-    return JobSpec(
+async def fill(cluster: str, size: int, megabytes: int, stream: str, keys: int) -> None:
+    """Append `megabytes` of records. Raises CommandError if that fails or takes too long."""
+    job = JobSpec(
         kind=JobKind.APPEND,
-        cluster=target.cluster,
+        cluster=cluster,
         size=size,
         batch=max(1, FILL_CALL_BYTES // (size + 4)),
         inflight=FILL_INFLIGHT,
         limit=max(1, megabytes * 1_000_000 // size),
+        stream=stream,
+        keys=keys,
     )
+    result = await measure(
+        "fill", {"warmup": 0.0, "seconds": FILL_S_MAX}, [job], ClusterInfo({}, [])
+    )
+    if result.interrupted:
+        raise KeyboardInterrupt
+    if result.errors or result.stats[0].seconds >= FILL_S_MAX:
+        reason = next(iter(result.errors), f"it took longer than {FILL_S_MAX:.0f} s")
+        raise CommandError(f"could not fill the log at {cluster}: {reason}", Status.NO)
 
 
 async def restart_cold(local: LocalCluster) -> None:

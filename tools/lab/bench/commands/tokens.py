@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from pathlib import Path
+from functools import partial
 from typing import Any
 
 import click
 
 from corfu.tools.cli.common.failure import STATUS_HELP
 from corfu.tools.cli.common.options import number_option
-from corfu.tools.lab.bench.benchmark import make_plan, measure
+from corfu.tools.lab.bench.benchmark import measure_cluster
 from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.options import (
     clients_option,
@@ -18,9 +18,8 @@ from corfu.tools.lab.bench.options import (
     inflight_option,
     target_options,
 )
-from corfu.tools.lab.bench.report import on_cluster, run_and_exit
-from corfu.tools.lab.bench.stats.result import BenchResult
-from corfu.tools.lab.bench.target import ClusterSpec, Target
+from corfu.tools.lab.bench.report import run_and_exit
+from corfu.tools.lab.bench.target import ClusterSpec
 
 TOKENS_EPILOG = f"""\
 \b
@@ -49,18 +48,14 @@ Filling an unwritten offset costs the units several times what a grant costs the
 @inflight_option("Keep N requests in flight per client.", 1)
 @duration_options
 @target_options
-def tokens(spec: ClusterSpec, output: str, plot: Path | None, **options: Any) -> None:
+def tokens(spec: ClusterSpec, output: str, **options: Any) -> None:
     """Measure how many tokens per second the leader grants."""
     spec = replace(spec, settings=(NO_HOLE_FILLING,))
-    plan = make_plan("tokens", options)
-
-    async def work(target: Target) -> BenchResult:
-        job = JobSpec(kind=JobKind.TOKENS, cluster=target.cluster, inflight=options["inflight"])
-        counts = distribute(options["clients"], options["processes"])
-        clients = [("client", replace(job, sessions=count)) for count in counts]
-        return await measure(plan, target, clients)
-
-    run_and_exit(on_cluster(spec, work), output, plot)
+    jobs = [
+        JobSpec(kind=JobKind.TOKENS, inflight=options["inflight"], sessions=count)
+        for count in distribute(options["clients"], options["processes"])
+    ]
+    run_and_exit(partial(measure_cluster, "tokens", options, jobs, spec), output)
 
 
 def distribute(count: int, processes: int) -> list[int]:

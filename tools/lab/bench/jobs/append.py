@@ -71,12 +71,8 @@ class AppendJob(LogJob):
         if spec.submit:
             await self._submit(meter, stop)
             return
-        if spec.tag or spec.rate:
-            step = self._append_paced
-        elif spec.batch > 1 or spec.limit:
-            step = self._append_batches
-        else:
-            step = self._append
+        is_plain = spec.batch == 1 and not (spec.tag or spec.rate or spec.limit)
+        step = self._append if is_plain else self._append_paced
         # Each task waits for its scheduled call even after `stop`, so schedule at most 1 s ahead.
         tasks = min(spec.inflight, math.ceil(spec.rate)) if spec.rate else spec.inflight
         async with asyncio.TaskGroup() as group:
@@ -105,12 +101,8 @@ class AppendJob(LogJob):
         for each record would be a significant part of the cost being measured.
         """
         submit, drain = self.log.submit, self.log.drain
-        stopped, clock, records, count = (
-            stop.is_set,
-            time.monotonic_ns,
-            self._records,
-            self._group_size,
-        )
+        stopped, clock = stop.is_set, time.monotonic_ns
+        records, count = self._records, self._group_size
         to_stream = None if self._stream is None else self._stream.submit
         pairs = zip(records, self._keys, strict=True)
         window: deque[tuple[int, list[Submitted]]] = deque()
@@ -137,29 +129,18 @@ class AppendJob(LogJob):
             else:
                 meter.samples.append(clock() - started)
 
-    async def _append_batches(self, meter: Meter, stop: asyncio.Event) -> None:
-        spec = self._spec
-        while not stop.is_set() and self._remaining != 0:
-            count = spec.batch if self._remaining is None else min(spec.batch, self._remaining)
-            if self._remaining is not None:
-                self._remaining -= count
-            batch = list(islice(self._records, count))
-            started = time.monotonic_ns()
-            try:
-                await self._append_many(batch)
-            except AppendError as error:
-                await _count_failure(meter, error)
-            else:
-                meter.samples.append(time.monotonic_ns() - started)
-
     async def _append_paced(self, meter: Meter, stop: asyncio.Event) -> None:
-        """Append at no more than the spec's rate, stamping tagged records with call times."""
+        """Append within the spec's rate and limit, stamping tagged records with call times."""
         spec = self._spec
-        tag, batch = bytes.fromhex(spec.tag), spec.batch
-        while not stop.is_set():
+        tag = bytes.fromhex(spec.tag)
+        while not stop.is_set() and self._remaining != 0:
+            batch = spec.batch
+            if self._remaining is not None:
+                batch = min(batch, self._remaining)
+                self._remaining -= batch
             started = await self._wait_for_schedule()
             stamp = tag + started.to_bytes(8, "little") if tag else b""
-            records = [stamp + next(self._records) for _ in range(batch)]
+            records = [stamp + each for each in islice(self._records, batch)]
             try:
                 if batch > 1:
                     await self._append_many(records)

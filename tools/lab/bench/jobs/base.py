@@ -1,21 +1,20 @@
-"""The job interface, and the job spec and schedule that a worker receives as JSON."""
+"""The job interface, and the messages between a worker process and its parent."""
 
 from __future__ import annotations
 
 import asyncio
 import enum
-import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, replace
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
-from msgspec import structs
+from msgspec import Struct, structs
 
 import corfu
 from corfu.client.log_client import LogClient
 from corfu.client.settings import ClientSettings
 from corfu.config import Scalar
 from corfu.runtime.driver import Driver
+from corfu.tools.cli.common.failure import Status
 from corfu.tools.lab.bench.stats.meter import Meter
 from corfu.tools.lab.bench.stats.usage import udp_drops
 from corfu.tools.lab.bench.stats.workload import WorkloadStats
@@ -30,23 +29,17 @@ class JobKind(enum.StrEnum):
 
     APPEND = "append"
     SCAN = "scan"
-    READ = "read"
     FOLLOW = "follow"
     TOKENS = "tokens"
-    CURSORS = "cursors"
-    CONDITIONAL = "conditional"
-    TRANSACT = "transact"
     DISK = "disk"
-    UNIT = "unit"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class JobSpec:
+class JobSpec(Struct, frozen=True, kw_only=True):
     """Parameters of one worker process's job, passed to the process as JSON.
 
     Attributes:
         kind: Type of job.
-        row: Name of the job's row in the result. If empty, the name of `kind` is used.
+        role: Name under which the process's CPU time is reported.
         cluster: Cluster to connect to. Empty for disk jobs.
         folder: Folder in which a disk job writes.
         sync: Whether a disk job syncs its writes.
@@ -54,23 +47,19 @@ class JobSpec:
         inflight: Number of calls to keep in flight.
         batch: Number of records per append call.
         submit: Use `submit` instead of `append`. Requires a batch of 1, and no rate or tag.
-        stream: Stream to append to, scan or follow. If empty, the job uses the whole log.
+        stream: Stream to append to or scan. If empty, the job uses the whole log.
         keys: Number of distinct record keys, used round-robin. 0 means no keys.
         rate: Maximum calls per second. With 0, a call starts as soon as another finishes.
         limit: Number of records after which the job ends. 0 means no limit.
         tag: Hex of the `TAG_BYTES` bytes that start each record, followed by the time of the call.
             A follower counts only records with this tag. If empty, records are all random.
-        sessions: Number of token clients, each with its own socket, of group members, or of
-            connections that commit.
-        trimmed: Whether a unit job trims its log behind the newest entries.
+        sessions: Number of token clients, each with its own socket.
         once: Whether a scan stops at the tail instead of starting over.
-        timeout_s: Timeout of each call.
         settings: Client settings that override the defaults.
-        enter: Command prefix that runs the worker on an emulated host.
     """
 
     kind: JobKind
-    row: str = ""
+    role: str = "client"
     cluster: str = ""
     folder: str = ""
     sync: bool = True
@@ -83,42 +72,17 @@ class JobSpec:
     rate: float = 0.0
     limit: int = 0
     tag: str = ""
-    one_row: bool = False
-    """Whether all transactions increment the same row."""
     sessions: int = 1
-    trimmed: bool = False
     once: bool = False
-    timeout_s: float = 30.0
-    settings: Mapping[str, Scalar] = field(default_factory=dict)
-    enter: tuple[str, ...] = ()
-
-    def encode(self) -> str:
-        """Encode the spec as JSON, for use as a command-line argument."""
-        return json.dumps(asdict(self))
-
-    @classmethod
-    def decode(cls, text: str) -> JobSpec:
-        """Decode the output of `encode`."""
-        known = cls(**json.loads(text))
-        return replace(known, kind=JobKind(known.kind), enter=tuple(known.enter))
+    settings: dict[str, Scalar] = {}
 
 
-@dataclass(frozen=True, slots=True)
-class Schedule:
+class Schedule(Struct, frozen=True):
     """Timing of a run: a warm-up from `start_ns` on the monotonic clock, then the window."""
 
     start_ns: int
     warmup_s: float
     seconds: float
-
-    def encode(self) -> str:
-        """Encode the schedule as one line of JSON, without a newline."""
-        return json.dumps(asdict(self))
-
-    @classmethod
-    def decode(cls, text: str) -> Schedule:
-        """Decode the output of `encode`."""
-        return cls(**json.loads(text))
 
     @property
     def begin_ns(self) -> int:
@@ -134,9 +98,21 @@ def client_settings(overrides: Mapping[str, Scalar]) -> ClientSettings:
 Counters = dict[str, int]
 
 
-class JobReport(NamedTuple):
+class Ready(Struct, tag=True):
+    """A worker's first message: it has opened its job, and waits for the `Schedule`."""
+
+
+class Failed(Struct, tag=True):
+    """The error that has ended a worker."""
+
+    text: str
+    status: Status
+
+
+class JobReport(Struct, tag=True):
     """What a job has done in the measurement window, and the CPU time that it took."""
 
+    role: str
     stats: WorkloadStats
     counters: Counters
     cpu_s: float
@@ -181,10 +157,13 @@ class LogJob:
 
     async def open(self) -> None:
         """Connect to the cluster."""
-        spec = self._spec
         self._log = await corfu.connect(
-            spec.cluster, timeout=spec.timeout_s, settings=client_settings(spec.settings)
+            self._spec.cluster, settings=client_settings(self._spec.settings)
         )
+
+    def meter(self) -> Meter:
+        """Return a meter whose records are counted by `add`."""
+        return Meter()
 
     def counters(self) -> Counters:
         """Return the counters of the client's link and socket."""

@@ -8,7 +8,6 @@ import time
 from contextlib import aclosing
 
 from corfu.errors import CorfuError
-from corfu.tools.cli.data.reading import Batches
 from corfu.tools.lab.bench.stats.meter import Meter
 from corfu.types import Offset
 
@@ -30,14 +29,8 @@ class FollowJob(LogJob):
     async def open(self) -> None:
         """Connect and record the tail, where following will start."""
         await super().open()
-        if self._spec.stream:
-            await self.log.stream(self._spec.stream).create()
         # The producers start later, so none of their records is missed.
         self._from = await self.log.tail()
-
-    def meter(self) -> Meter:
-        """Return a meter whose records are counted by `add`."""
-        return Meter()
 
     async def work(self, meter: Meter, stop: asyncio.Event) -> None:
         """Follow until `stop` is set, then cancel the pending wait for records."""
@@ -54,10 +47,8 @@ class FollowJob(LogJob):
 
     async def _follow(self, meter: Meter, stop: asyncio.Event) -> None:
         tag, samples, clock = self._tag, meter.samples, time.monotonic_ns
-        name = self._spec.stream
-        batches: Batches = (self.log.stream(name) if name else self.log).follow_batches(self._from)
         try:
-            async with aclosing(batches):
+            async with aclosing(self.log.follow_batches(self._from)) as batches:
                 async for batch in batches:
                     now = clock()
                     if stop.is_set():

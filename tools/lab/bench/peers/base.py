@@ -17,7 +17,7 @@ from corfu.types import SyncMode
 from .meters import DeliveryMeter, PeerMeter, RecordPool, ScanMeter
 
 Workload = Literal[
-    "producer", "serial", "read", "backlog", "everyday", "group", "latency",
+    "producer", "serial", "backlog", "everyday", "group", "latency",
     "serial-fsync", "producer-fsync", "parallel", "parallel-latency",
     "deliver", "idle", "kill", "cut",
 ]  # fmt: skip
@@ -65,17 +65,10 @@ class Setup:
     hosts: tuple[Host, ...] = (LOCAL_HOST,) * 3
     """One host for each of three servers. Storage units are distributed round robin over them."""
 
-    unit_hosts: tuple[Host, ...] = ()
-    """Separate hosts for the storage units, if any."""
-
     chains: int = 1
     gateways: int = 1
     java: tuple[str, ...] = ()
-    """Command that runs a class of Kafka. If empty, the brokers at `kafka` are used."""
-
-    kafka: str | None = None
-    kafka_topic: str | None = None
-    """An existing topic, or None to create one for each trial."""
+    """Command that runs a class of Kafka."""
 
 
 class PeerError(Exception):
@@ -96,16 +89,6 @@ class PeerJob(Struct, frozen=True, kw_only=True):
 
     inflight: int | None = None
     """Number of records in flight, or None for the value at which the contender performs best."""
-
-    producers: int = 1
-    """Number of log objects that share those records in corfu-log's `producer`."""
-
-    counts_whole_run: bool = False
-    """Whether `producer` and `backlog` are timed from their first request to their last reply.
-
-    Results are counted in order, so a window that opens while records are in flight includes some
-    that were transferred before it. That matters if they amount to seconds of throughput.
-    """
 
     rate: int = 1000
     """Records per second in `latency` and `parallel-latency`."""

@@ -48,12 +48,6 @@ INFLIGHT_DEFAULT = 8192
 _GROUP = 32
 """Most records per clock read. Reading it for each small record would distort the result."""
 
-MANY_CALLS_INFLIGHT = 16
-"""Number of `append_many` calls in flight."""
-
-MANY_BYTES = 56_000
-"""Record bytes per `append_many` call: about the largest entry that is sent in one burst."""
-
 
 class CorfuServers(PeerServers):
     """A temporary cluster with a sequencer replica on each host, and chains of three units."""
@@ -67,7 +61,7 @@ class CorfuServers(PeerServers):
         access = ("--key", str(self.folder / CLUSTER_KEY_FILE)) if key else ("--open",)
         use_key(self.folder / ADMIN_KEY_FILE if key else None)
         stack.callback(use_key, None)
-        unit_hosts = list(islice(cycle(setup.unit_hosts or setup.hosts), setup.chains * REPLICAS))
+        unit_hosts = list(islice(cycle(setup.hosts), setup.chains * REPLICAS))
         port = free_base_port(len(setup.hosts) + len(unit_hosts))
         replicas = _addresses(setup.hosts, port)
         units = _addresses(unit_hosts, port + len(replicas))
@@ -135,16 +129,11 @@ class CorfuClient(PeerClient):
     """Client with the default settings, which appends one record per call."""
 
     async def connect(self, stack: AsyncExitStack) -> None:
-        """Open a log object for each producer. The other workloads use the first."""
+        """Open the log."""
         self._cluster = self.job.target["cluster"]
-        self._logs = [
-            await stack.enter_async_context(corfu.connect(self._cluster, timeout=TIMEOUT_S))
-            for _ in range(self.job.producers)
-        ]
-        self._log = self._logs[0]
+        self._log = await stack.enter_async_context(corfu.connect(self._cluster, timeout=TIMEOUT_S))
         self._group = self.job.group_records(_GROUP)
-        inflight = (self.job.inflight or INFLIGHT_DEFAULT) // self.job.producers
-        self._groups_max = max(1, inflight // self._group)
+        self._groups_max = max(1, (self.job.inflight or INFLIGHT_DEFAULT) // self._group)
         self._sent: list[Submitted] = []
 
     async def append(self, record: bytes) -> None:
@@ -153,10 +142,7 @@ class CorfuClient(PeerClient):
 
     async def produce(self, records: RecordPool, meter: PeerMeter) -> None:
         """Submit one record per call, and await the results in order."""
-        await asyncio.gather(*(self._produce(log, records, meter) for log in self._logs))
-
-    async def _produce(self, log: corfu.Log, records: RecordPool, meter: PeerMeter) -> None:
-        submit, drain, now = log.submit, log.drain, meter.now
+        submit, drain, now = self._log.submit, self._log.drain, meter.now
         window: deque[tuple[int, list[Submitted]]] = deque()
         while window or not meter.is_done():
             # On a slow link, `drain` can keep the window from filling for the whole measurement.
@@ -247,21 +233,3 @@ class CorfuClient(PeerClient):
             for count in meter.batches(1000):
                 for record in islice(records, count):
                     _ = record.key, record.data
-
-
-class CorfuManyClient(CorfuClient):
-    """Client that appends a whole entry per call, as a program with batches of records would."""
-
-    async def produce(self, records: RecordPool, meter: PeerMeter) -> None:
-        """Append batches of one entry each, with one task per call in flight."""
-        count = max(1, MANY_BYTES // self.job.size)
-
-        async def loop() -> None:
-            while not meter.is_done():
-                called = meter.now()
-                await self._log.append_many(records.many(count))
-                meter.count(count, called)
-
-        async with asyncio.TaskGroup() as group:
-            for _ in range(MANY_CALLS_INFLIGHT):
-                group.create_task(loop())

@@ -37,7 +37,7 @@ _DELETION_S = 0.3
 """Pause after deleting a topic, so that the removal of its files does not slow the next trial."""
 
 _DELETION_PAUSES_MAX = 30
-"""The pause is repeated up to this often while brokers that were started here have such files."""
+"""The pause is repeated up to this often while the brokers have such files."""
 
 
 def java_for(libs: Path) -> tuple[str, ...]:
@@ -61,37 +61,24 @@ def release_of(java: Sequence[str]) -> str:
 
 
 class KafkaServers(PeerServers):
-    """Three Kafka servers, each both broker and controller, or brokers that are already running.
-
-    Each trial has its own topic, unless the setup names an existing one.
-    """
+    """Three Kafka servers, each both broker and controller. Each trial has its own topic."""
 
     def __init__(self, setup: Setup, folder: Path) -> None:
         super().__init__(setup, folder)
-        self._topic = ""
         self._commands: dict[int, Sequence[str]] = {}
         self._brokers: dict[int, PeerProcess] = {}
         self._hosts: dict[int, Host] = {}
 
     async def start(self, stack: AsyncExitStack) -> None:
-        """Format and start the servers, if the setup has a java command."""
+        """Format and start the servers."""
         setup = self.setup
         self._stack = stack
         flushed = "flush.messages=1" if setup.sync is SyncMode.ALWAYS else "no fsync"
-        if setup.java:
-            await self._start_brokers(await self._format())
-            self.durability = f"3 servers, 3 replicas, min.insync.replicas=2, {flushed}"
-            self.version = release_of(setup.java)
-            self.durability += f", version {self.version}"
-            return
-        self.target = {"brokers": setup.kafka, "topic": setup.kafka_topic}
-        stack.push_async_callback(self._delete_topic)
-        if setup.kafka_topic is not None:
-            topic = f"topic {setup.kafka_topic} as it is"
-        else:
-            flushed = flushed.replace("no fsync", "flushed as the brokers are set")
-            topic = f"{counted(await self._replicas(), 'replica')}, {flushed}"
-        self.durability = f"brokers at {setup.kafka}, {topic}, acks=all"
+        await self._start_brokers(await self._format())
+        self.version = release_of(setup.java)
+        self.durability = (
+            f"3 servers, 3 replicas, min.insync.replicas=2, {flushed}, version {self.version}"
+        )
 
     def _assign_hosts(self, ports: Sequence[int]) -> None:
         """Distribute the brokers, which are identified by their ports, over the hosts."""
@@ -159,15 +146,8 @@ class KafkaServers(PeerServers):
         await wait_until(listen, list(self._brokers.values()), "a broker is not listening")
 
     def pids(self) -> Mapping[str, list[int]]:
-        """Return the brokers' process ids, if they were started here."""
-        return {"brokers": [each.pid for each in self._brokers.values()]} if self._brokers else {}
-
-    async def _replicas(self) -> int:
-        """Return the replication factor of a new topic. -1 selects the brokers' default."""
-        if self._brokers:
-            return -1
-        count = await self._administer(lambda admin: len(admin.list_topics(None, _ADMIN_S).brokers))
-        return min(_SERVERS, count)
+        """Return the brokers' process ids."""
+        return {"brokers": [each.pid for each in self._brokers.values()]}
 
     def _topic_config(self, job: PeerJob) -> dict[str, str]:
         syncs = job.needs_fsync or self.setup.sync is SyncMode.ALWAYS
@@ -177,15 +157,12 @@ class KafkaServers(PeerServers):
         """Create the trial's topic."""
         from confluent_kafka.cimpl import NewTopic
 
-        if self.setup.kafka_topic is not None:
-            self.target["is_shared"] = True
-            return
-        name, replicas = f"corfu-bench-{secrets.token_hex(4)}", await self._replicas()
-        topic = NewTopic(name, job.partitions, replicas, config=self._topic_config(job))
+        name = self.target["topic"] = f"corfu-bench-{secrets.token_hex(4)}"
+        # A replication factor of -1 selects the brokers' default.
+        topic = NewTopic(name, job.partitions, -1, config=self._topic_config(job))
         await self._administer(
             lambda admin: admin.create_topics([topic], request_timeout=_ADMIN_S)[name].result()
         )
-        self.target["topic"] = self._topic = name
 
     async def clean_up(self, job: PeerJob) -> None:
         """Restart the broker that the trial killed, or else delete the trial's topic."""
@@ -193,19 +170,15 @@ class KafkaServers(PeerServers):
             # Keep this small topic: the restarted broker may not serve requests yet.
             dead = [port for port, each in self._brokers.items() if each.has_exited()]
             await self._start_brokers({port: self._commands[port] for port in dead})
-        else:
-            await self._delete_topic()
-
-    async def _delete_topic(self) -> None:
-        name, self._topic = self._topic, ""
-        if name:
-            await self._administer(
-                lambda admin: admin.delete_topics([name], request_timeout=_ADMIN_S)[name].result()
-            )
-            for _ in range(_DELETION_PAUSES_MAX):
-                await asyncio.sleep(_DELETION_S)
-                if not any(self.folder.glob(f"kafka-*/{name}-*")):
-                    break
+            return
+        name = self.target["topic"]
+        await self._administer(
+            lambda admin: admin.delete_topics([name], request_timeout=_ADMIN_S)[name].result()
+        )
+        for _ in range(_DELETION_PAUSES_MAX):
+            await asyncio.sleep(_DELETION_S)
+            if not any(self.folder.glob(f"kafka-*/{name}-*")):
+                break
 
     async def _administer(self, call: Callable[[AdminClient], Result]) -> Result:
         """Run an admin call in a thread, because it blocks on the brokers."""

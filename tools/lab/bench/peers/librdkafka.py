@@ -42,17 +42,13 @@ _PRODUCER_SETTINGS: dict[str, dict[str, Any]] = {
 
 
 class KafkaClient(PeerClient):
-    """A producer with acks=all, and a consumer.
-
-    An existing topic is used only in partition 0, because there is no order across partitions.
-    """
+    """A producer with acks=all, and a consumer."""
 
     async def connect(self, stack: AsyncExitStack) -> None:
         """Create both, and connect the consumer to each partition's leader."""
         job = self.job
         self._topic = job.target["topic"]
-        self._is_shared = job.target.get("is_shared", False)
-        self._partitions = 1 if self._is_shared else job.partitions
+        self._partitions = job.partitions
         self._error: KafkaError | None = None
         self._group = job.group_records(_GROUP)
         self._appended = self._acknowledged = 0
@@ -164,14 +160,13 @@ class KafkaClient(PeerClient):
         """Produce with the idempotent producer, which keeps the order within each partition."""
         produce, topic = self._producer.produce, self._topic
         headers: list[tuple[str, str | bytes | None]] = [*EVENT_HEADERS.items()]
-        partition = 0 if self._is_shared else -1
 
         def produce_group() -> None:
             for event, key in events.keyed(self._group):
                 try:
-                    produce(topic, event, key, partition, headers=headers)
+                    produce(topic, event, key, -1, headers=headers)
                 except BufferError:
-                    self._produce(event, key, partition, headers=headers)
+                    self._produce(event, key, -1, headers=headers)
 
         self._produce_groups(produce_group, meter)
 
@@ -187,12 +182,12 @@ class KafkaClient(PeerClient):
             while calls and len(self._producer) <= (len(calls) - 1) * self._group:
                 meter.count(self._group, calls.popleft())
         produced, stored = self._appended + meter.total, sum(self._end_offsets()) - sum(self._ends)
-        if stored != produced and not self._is_shared:
+        if stored != produced:
             raise PeerError(f"{produced} records were produced, but the topic has {stored}")
 
     async def scan(self, meter: ScanMeter) -> None:
-        """Consume in batches. In an existing topic, the records to read are the last ones."""
-        self._assign([self._ends[0] - meter.left] if self._is_shared else [0] * self._partitions)
+        """Consume in batches."""
+        self._assign([0] * self._partitions)
         for count in meter.batches(self._group):
             if len(self._consume(count, TIMEOUT_S)) < count:
                 raise PeerError(f"{meter.left:,} records did not reach the consumer")

@@ -89,21 +89,6 @@ class PeerMeter:
         return latency
 
 
-class WholeRunMeter(PeerMeter):
-    """Meter that is done after `seconds`, but also counts and times the records still in flight."""
-
-    def __init__(self, seconds: float, now: Clock = time.monotonic_ns) -> None:
-        super().__init__(0.0, seconds, now)
-
-    def count(self, records: int, called: int | None = None) -> None:
-        """Count records that have just completed, and extend the measurement to this moment."""
-        now = self.now()
-        self.records = self.total = self.total + records
-        self.seconds = (now - self._begin) / 1e9
-        if called is not None:
-            self._latencies.append(now - called)
-
-
 class FillMeter(PeerMeter):
     """Meter that ends after `count` records were taken from a pool, or after `seconds`."""
 
@@ -117,39 +102,28 @@ class FillMeter(PeerMeter):
 
 
 class ScanMeter(PeerMeter):
-    """Meter of one pass over `count` records, which it also counts in `window` if given.
+    """Meter of one pass over `count` records.
 
-    Unless `counts_first_batch` is set, the measurement begins after the first batch, so it excludes
-    connecting and joining a group.
+    The measurement begins after the first batch, so it excludes connecting and joining a group.
     """
 
-    def __init__(
-        self,
-        count: int,
-        window: PeerMeter | None = None,
-        now: Clock = time.monotonic_ns,
-        *,
-        counts_first_batch: bool = False,
-    ) -> None:
+    def __init__(self, count: int, now: Clock = time.monotonic_ns) -> None:
         super().__init__(0.0, 0.0, now)
-        self.left, self._window = count, window
-        self._counts_first_batch = counts_first_batch
+        self.left = count
 
     def is_done(self) -> bool:
-        """Return True after the last record, or when `window` has ended."""
-        return self.left <= 0 or (self._window is not None and self._window.is_done())
+        """Return True after the last record."""
+        return self.left <= 0
 
     def read(self, records: int) -> None:
         """Count a batch of records that was just read."""
         self.left -= records
-        if not self.total and self.left > 0 and not self._counts_first_batch:
+        if not self.total and self.left > 0:
             self._begin = self.now()
         else:
             self.records += records
             self.seconds = (self.now() - self._begin) / 1e9
         self.total += records
-        if self._window is not None:
-            self._window.count(records)
 
     def batches(self, records_max: int) -> Iterator[int]:
         """Yield how many records to read next, beginning with one, and count them afterwards."""

@@ -19,7 +19,7 @@ from msgspec import json
 
 from corfu.histogram import Histogram
 from corfu.tools.lab.bench.stats.usage import machine_ticks
-from corfu.tools.lab.children import Child, run_module
+from corfu.tools.lab.children import Child, read_stdin, run_module
 
 from .base import (
     PARALLEL_CLIENTS,
@@ -126,9 +126,7 @@ async def _reply(child: Child) -> bytes:
 
 async def _requests() -> AsyncIterator[str]:
     """Report that this process is ready, and yield the lines of its input."""
-    reader = asyncio.StreamReader()
-    protocol = asyncio.StreamReaderProtocol(reader)
-    await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, sys.stdin)
+    reader = await read_stdin()
     _answer(b"")
     async for line in reader:
         yield line.decode().strip()

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from .base import FSYNC_WORKLOADS, PARALLEL_WORKLOADS, Workload
 from .processes import find_program, missing_package
 
-PEERS = ("nats", "redis", "kafka")
+PEERS = ("nats", "kafka")
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +33,7 @@ class Contender:
         return None if self.package is None else missing_package(*self.package)
 
 
-_BASIC: tuple[Workload, ...] = ("producer", "serial", "read", "backlog", "idle")
+_BASIC: tuple[Workload, ...] = ("producer", "serial", "backlog", "idle")
 _ALL: tuple[Workload, ...] = (
     *_BASIC,
     "everyday",
@@ -43,13 +43,12 @@ _ALL: tuple[Workload, ...] = (
     *PARALLEL_WORKLOADS,
 )
 _KAFKA: tuple[Workload, ...] = (*_ALL, "deliver", "kill")
-_CORFU, _RDKAFKA = "corfu:CorfuServers", "librdkafka:KafkaClient"
+_RDKAFKA = "librdkafka:KafkaClient"
 _CONFLUENT = ("confluent_kafka", "confluent-kafka")
 
 CONTENDERS = {
-    "corfu": Contender(_CORFU, "corfu:CorfuClient", "submit", (*_ALL, "cut")),
+    "corfu": Contender("corfu:CorfuServers", "corfu:CorfuClient", "submit", (*_ALL, "cut")),
     "corfu-keys": Contender("corfu:CorfuServersWithKeys", "corfu:CorfuClient", "submit", _ALL),
-    "corfu-many": Contender(_CORFU, "corfu:CorfuManyClient", "append_many", ("producer",)),
     "gateway": Contender("kafka:GatewayServers", _RDKAFKA, "produce", _KAFKA, _CONFLUENT),
     "nats": Contender(
         "nats:NatsServers",
@@ -62,14 +61,6 @@ CONTENDERS = {
             ": run `conda install -c conda-forge nats-server`, or "
             "`go install github.com/nats-io/nats-server/v2@v2.15.3` and add ~/go/bin to PATH",
         ),
-    ),
-    "redis": Contender(
-        "redis:RedisServers",
-        "redis:RedisClient",
-        "pipelined XADD",
-        _BASIC,
-        ("redis", "redis"),
-        ("redis-server", ""),
     ),
     "kafka": Contender("kafka:KafkaServers", _RDKAFKA, "produce", _KAFKA, _CONFLUENT),
 }

@@ -23,13 +23,11 @@ from corfu.tools.lab.children import run_module
 
 from .base import TIMEOUT_S, ClientReport, PeerClient, PeerError, PeerJob
 from .meters import (
-    Clock,
     DeliveryMeter,
     FillMeter,
     PeerMeter,
     RecordPool,
     ScanMeter,
-    WholeRunMeter,
     stamped,
 )
 from .pacing import send_paced
@@ -77,20 +75,14 @@ async def _measure(client: PeerClient, records: RecordPool) -> PeerMeter:
         await client.append(stamped(records.one(), 0))
     meter = _new_meter(job, records)
     match job.work:
-        case "producer" if job.counts_whole_run and not job.count:
-            meter = await produce_whole_run(client, records)
         case "producer":
             await client.produce(records, meter)
         case "everyday":
             await asyncio.to_thread(client.produce_events, records, meter)
         case "serial" | "deliver":
             await _append_serially(client, records, meter)
-        case "read":
-            while not meter.is_done():
-                await client.scan(ScanMeter(job.count, meter))
         case "backlog":
-            meter = ScanMeter(job.count, counts_first_batch=job.counts_whole_run)
-            await client.scan(meter)
+            await client.scan(meter := ScanMeter(job.count))
         case "group":
             await asyncio.to_thread(client.consume_in_group, meter := ScanMeter(job.count))
         case "kill":
@@ -106,19 +98,6 @@ def _new_meter(job: PeerJob, records: RecordPool) -> PeerMeter:
     if job.count and job.work in ("producer", "everyday"):
         return FillMeter(records, job.count, job.seconds)
     return PeerMeter(job.warm_s, job.seconds)
-
-
-async def produce_whole_run(
-    client: PeerClient, records: RecordPool, now: Clock = time.monotonic_ns
-) -> PeerMeter:
-    """Finish the warm-up's appends, and then measure a run that begins with none in flight."""
-    warmup = WholeRunMeter(client.job.warm_s, now)
-    if client.job.warm_s:
-        await client.produce(records, warmup)
-    meter = WholeRunMeter(client.job.seconds, now)
-    await client.produce(records, meter)
-    meter.total += warmup.total
-    return meter
 
 
 async def _append_serially(client: PeerClient, records: RecordPool, meter: PeerMeter) -> None:

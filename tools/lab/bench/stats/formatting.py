@@ -25,32 +25,17 @@ def count_text(value: float) -> str:
     return f"{value:,.0f}" if value >= 100 or value == int(value) else _digits(value)
 
 
-def stats_table(rows: Sequence[WorkloadStats], first: str = "") -> Table:
-    """Return a table with one row per workload.
-
-    Args:
-        rows: The statistics of each workload.
-        first: Heading of the column of workload names.
-    """
+def stats_table(rows: Sequence[WorkloadStats]) -> Table:
+    """Return a table with one row per workload."""
     table = Table(box=None, pad_edge=False)
-    table.add_column(first)
+    table.add_column("")
     for heading in ("records", "records/s", "MB/s", *map(percentile_label, PERCENTS)):
         table.add_column(heading, justify="right")
     for row in rows:
-        table.add_row(row.what, *stats_cells(row))
+        counts = f"{row.records:,}", count_text(row.records_per_s), f"{row.mb_per_s:,.1f}"
+        times = (duration_text(row.latency.percentile(each)) for each in PERCENTS)
+        table.add_row(row.what, *counts, *(each if row.latency.count else "-" for each in times))
     return table
-
-
-def stats_cells(stats: WorkloadStats) -> tuple[str, ...]:
-    """Return a row's cells: records, records/s, MB/s and percentiles ("-" if unmeasured)."""
-    latency = stats.latency
-    times = [duration_text(latency.percentile(each)) for each in PERCENTS] if latency.count else []
-    return (
-        f"{stats.records:,}",
-        count_text(stats.records_per_s),
-        f"{stats.mb_per_s:,.1f}",
-        *(times or ["-"] * len(PERCENTS)),
-    )
 
 
 def _digits(value: float) -> str:

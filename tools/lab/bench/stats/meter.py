@@ -9,7 +9,7 @@ from corfu.histogram import Histogram
 from .workload import WorkloadStats
 
 TICK_S = 0.25
-"""Interval at which throughput is sampled and progress is reported."""
+"""Interval at which throughput is sampled."""
 
 ERROR_MESSAGES_MAX = 16
 """Maximum number of distinct error messages. They include offsets, so thousands can differ."""

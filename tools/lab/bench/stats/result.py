@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -16,9 +17,6 @@ from .workload import WorkloadStats, stats_json
 
 SHOWN_COUNTERS = ("retransmits", "probes", "deferred", "expired", "unusable", "kernel_drops")
 """Counters of the clients' links that indicate packet loss or overload."""
-
-
-ALL = "all"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,11 +48,7 @@ class BenchResult:
     @property
     def errors(self) -> dict[str, int]:
         """Number of failures in all workloads, by error message."""
-        found: dict[str, int] = {}
-        for each in self.stats:
-            for text, times in each.errors.items():
-                found[text] = found.get(text, 0) + times
-        return found
+        return dict(sum((Counter(each.errors) for each in self.stats), Counter[str]()))
 
     def as_json(self) -> dict[str, object]:
         """Return the object that `-o json` prints."""
@@ -92,13 +86,9 @@ class BenchResult:
 
 def total_usage(usage: Sequence[RoleUsage]) -> RoleUsage:
     """Return the resource usage summed over all roles."""
-    drops = [role_usage.drops for role_usage in usage if role_usage.drops is not None]
-    return RoleUsage(
-        ALL,
-        sum(role_usage.processes for role_usage in usage),
-        sum(role_usage.cpu_s for role_usage in usage),
-        sum(drops) if drops else None,
-    )
+    drops = [each.drops for each in usage if each.drops is not None]
+    processes, cpu_s = sum(each.processes for each in usage), sum(each.cpu_s for each in usage)
+    return RoleUsage("all", processes, cpu_s, sum(drops) if drops else None)
 
 
 def _usage_json(role_usage: RoleUsage, stats: WorkloadStats) -> dict[str, object]:

@@ -225,7 +225,7 @@ class SharedStreamWorkload:
         with self._history.call(write := self._history.new_write("large")):
             record, now_us = log.stream(STREAM).record(write.name, key=key), log.internals.wall_us()
             names = log.directory
-            labels = encode_new_headers([record], names.known, names.shapes, 0, now_us)
+            labels = encode_new_headers([record], names.known, names.placements, 0, now_us)
             await log.append_large([write.name], labels, now_us, timeout=TIMEOUT_S)
 
     async def _append_without_hashes(self, log: LogClient, key: bytes | None) -> None:

@@ -43,10 +43,12 @@ from corfu.transactional.tables import Table
 from corfu.transactional.transactions import Transaction
 
 from .cancellation import Canceller
+from .expiry import ExpiryWorkload
 
 RULES = {
     "once": "each input has exactly one output",
     "condition": "a conditional append follows the record that its writer has read last",
+    "expiry": "a row is not deleted before its table's time limit",
     "watch": "the changes that a watcher gets add up to the table's rows",
 }
 
@@ -153,6 +155,7 @@ class TransactionWorkload:
         self._clients = ClientProcesses(world, "transactor")
         self._members = ClientProcesses(world, "member")
         self._watcher = ClientProcesses(world, "watcher")
+        self._expiry = ExpiryWorkload(world)
         self._canceller = Canceller(world, "table calls")
         self._member_canceller = Canceller(world, "members")
         self._watched: dict[str, str] = {}
@@ -180,6 +183,7 @@ class TransactionWorkload:
         for _ in range(_MEMBERS):
             self._members.start(self._run_member)
         self._watcher.start(self._watch)
+        self._expiry.begin()
         self._clients.begin_faults(1.0, 0.5)
         self._watcher.begin_faults(1.5, 4 * options.table_tombstones_s)
         self._members.begin_faults(0.5, 2 * options.member_dead_s)
@@ -198,6 +202,7 @@ class TransactionWorkload:
         await self._clients.join()
         async with await connect(self._world) as log:
             await wait_for_outputs(self._world, log, INPUTS, OUTPUTS)
+        await self._expiry.end_work()
 
     async def finish(self) -> None:
         """After `end_work`, stop the members and check everything."""
@@ -267,10 +272,10 @@ class TransactionWorkload:
         """Run overlapping reads and transactions, which share the connection's cache."""
         rng, table = self._rng, table_of(log, self._rng.choice(TABLES))
 
-        async def get(key: str) -> None:
+        async def get(keys: list[str]) -> None:
             await asyncio.sleep(rng.expovariate(1 / self._world.options.network.delay_s_max))
             with suppress(UnavailableError):
-                await recorded.get(table, key, timeout=TIMEOUT_S)
+                await recorded.get_many(table, keys, timeout=TIMEOUT_S)
                 self._world.count("row reads")
 
         async def transact(writes: bool) -> None:
@@ -278,7 +283,8 @@ class TransactionWorkload:
                 await self._transact(recorded, log, writes)
 
         keys = *_KEYS, *self._short_lived[:1], *self._deleted[-2:]
-        await asyncio.gather(*map(get, rng.choices(keys, k=3)), *map(transact, (False, True)))
+        reads = map(get, (rng.choices(keys, k=count) for count in (1, 1, len(keys))))
+        await asyncio.gather(*reads, *map(transact, (False, True)))
 
     async def _transact(self, recorded: TransactionRecorder, log: LogClient, writes: bool) -> None:
         rng, options = self._rng, self._world.options
@@ -323,14 +329,19 @@ class TransactionWorkload:
         """Read and write random rows."""
         rng = self._rng
         if log in self._row_readers and rng.random() < 0.1:
-            # After so many rows of one table, the client may scan it instead of looking rows up.
+            # After so many rows of one table, the client may scan its new records.
             keys = [*_KEYS, *_ABSENT_KEYS, *self._short_lived, *self._deleted[-2:]]
             for key in rng.sample(keys, len(keys)):
                 await tx.get(table_of(log, TABLES[0]), key)
         for _ in range(rng.choice((0, 1, 1, 2, 3))):
             table = table_of(log, rng.choice(TABLES))
             reads_all = rng.random() < 0.15 and log not in self._row_readers
-            await (tx.items(table) if reads_all else tx.get(table, rng.choice(_KEYS)))
+            if reads_all:
+                await tx.items(table)
+            elif rng.random() < 0.25:
+                await tx.get_many(table, rng.choices((*_KEYS, *self._deleted[-2:]), k=4))
+            else:
+                await tx.get(table, rng.choice(_KEYS))
             if rng.random() < 0.3:
                 await asyncio.sleep(rng.expovariate(100) + self._archive_delay_s(log))
         for _ in range(rng.choice((1, 1, 2)) if writes else 0):
@@ -379,11 +390,13 @@ class TransactionWorkload:
         log = await connect(self._world)
         table = table_of(log, TABLES[0])
         await until_available(table.create)
-        async for key, value in table.watch():
-            if value is None:
-                self._watched.pop(key.decode(), None)
+        async for change in table.watch(mark_loaded=True):
+            if change is None:
+                self._world.count("watches loaded")
+            elif change.value is None:
+                self._watched.pop(change.key.decode(), None)
             else:
-                self._watched[key.decode()] = value.decode()
+                self._watched[change.key.decode()] = change.value.decode()
 
     def _check_conditions(self, records: list[StreamRecord]) -> None:
         last: dict[bytes | None, bytes] = {}

@@ -30,6 +30,25 @@ async def test_last_records_are_found_however_much_is_trimmed(
 
 
 @pytest.mark.more
+@pytest.mark.parametrize("keys", [None, [b"0"], [b"0", b"2", b"0"]])
+@pytest.mark.parametrize("streams", [["a"], ["b", "a"]])
+async def test_last_records_of_streams_and_keys_are_found(tmp_path, monkeypatch, streams, keys):
+    monkeypatch.setattr(reading, "_KEPT_POSITIONS_MAX", 3)
+    async with corfu.local(tmp_path / "log") as log:
+        for first in range(0, 60, 12):
+            numbers = range(first, first + 12)
+            await log.append_many(
+                [log.stream("ab"[n % 2]).record("", key=f"{n % 3}") for n in numbers]
+            )
+        await log.trim(1)
+        records = [each for name in streams async for each in log.stream(name).scan()]
+        places = sorted(each.position for each in records if keys is None or each.key in keys)
+        for count in (1, 3, 7, len(places)):
+            assert await last_place(log, count, "raise", streams, keys=keys) == places[-count]
+        assert await last_place(log, len(places) + 1, "raise", streams, keys=keys) is corfu.EARLIEST
+
+
+@pytest.mark.more
 @pytest.mark.parametrize("is_early", [False, True])
 async def test_end_at_a_time_is_exact_even_if_seek_is_early(tmp_path, monkeypatch, is_early):
     async def earliest(_time):
