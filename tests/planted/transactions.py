@@ -15,6 +15,7 @@ from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.transactional import stream_conditions
 from corfu.transactional.change_feed import ChangeFeed
+from corfu.transactional.expiry import RowExpirer
 from corfu.transactional.processing import Processor
 from corfu.transactional.table_follower import TableFollower
 from corfu.transactional.transaction_reads import TransactionReads
@@ -203,6 +204,13 @@ BUGS = (
         "A watcher continues past a tombstone that compaction has dropped.",
         *(ChangeFeed, "__init__", "TombstoneCheck.ALL", "planted(TombstoneCheck.NONE)"),
         **COMPACTED,
+    ),
+    _bug(
+        "expiry-skips-rows",
+        "The expirer moves its cursor past old rows without deleting them.",
+        *(RowExpirer, "_run_pass", "while rows.keys:", "while rows.keys and planted(False):"),
+        **COMPACTED,
+        row_expiry_s=1,
     ),
     _bug(
         "history-taken-for-snapshot",

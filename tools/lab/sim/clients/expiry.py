@@ -1,14 +1,16 @@
-"""A simulated client that writes rows at about the time of their expiry, and checks their ages."""
+"""A simulated client that writes rows near their expiry, and checks when they are deleted."""
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 
 from corfu.client.log_client import LogClient
-from corfu.errors import AppendError, UnavailableError
+from corfu.errors import AppendError, LostError, UnavailableError
 from corfu.refusals import PolicyChangedError
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.checks.watchdog import wait_until_finished
 from corfu.tools.lab.sim.fault.client_processes import (
     ClientProcesses,
     connect,
@@ -37,10 +39,11 @@ class ExpiryWorkload:
             self._process.start(self._run)
 
     async def end_work(self) -> None:
-        """Stop the client and the expiry, because the final checks need an idle log."""
+        """Wait until all rows have expired. Then end the expiry: later checks need an idle log."""
         self._process.kill()
         if self._may_have_limit:
             async with await connect(self._world) as log:
+                await wait_until_finished(self._world, "expiry", partial(_present_rows, log))
                 await _set_limit(log, 0)
 
     async def _run(self) -> None:
@@ -74,6 +77,15 @@ class ExpiryWorkload:
                     raise RuleBroken(f"expiry: row {key} is gone after {age_s:.2f} s")
                 world.count("rows expired")
                 return
+
+
+async def _present_rows(log: LogClient) -> list[str]:
+    try:
+        rows = await until_available(log.table(_TABLE).items)
+    except LostError:
+        # A lost record may be a newer value, so the expirer must not pass it.
+        return []
+    return [f"row {key!r} does not expire" for key in dict(rows)]
 
 
 async def _set_limit(log: LogClient, time_s: int) -> None:
