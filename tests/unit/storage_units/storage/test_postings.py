@@ -82,10 +82,9 @@ def test_kafka_batches_that_expand_too_far_match_every_key(implementation):
     assert implementation.has_term(entry, terms_of(1, b"other"))
 
 
-@needs_native
-def test_fast_path_does_not_expand_a_small_entry_to_a_megabyte():
+def test_small_entry_is_not_expanded_to_a_megabyte(implementation):
     entry = entry_of((1, 0, [(b"a", bytes(1 << 20), (), 0)]), codec=Codec.ZSTD)
-    assert native().has_term(entry, terms_of(1, b"other"))
+    assert implementation.has_term(entry, terms_of(1, b"other"))
 
 
 @needs_native
