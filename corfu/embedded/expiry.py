@@ -36,16 +36,22 @@ class LocalExpirer(RowExpirer):
 
     def _poll(self) -> None:
         if self._is_open:
-            passes = self._context.spawn(self.run(is_forced=False))
+            passes = self._context.spawn(self._run_due_passes())
             passes.add_done_callback(lambda _: self._context.loop.call_later(_POLL_S, self._poll))
 
-    async def run(self, *, is_forced: bool) -> None:
-        """Run the passes that are due, or with `is_forced`, a new one over each table."""
+    def _limits(self) -> dict[GuardedInfo, int]:
+        return {each: s for each in self._context.names.tables if (s := self._time_s(each))}
+
+    async def _run_due_passes(self) -> None:
         async with self._lock:
-            if is_forced:
-                self._due_at.clear()
-            tables = self._context.names.tables
-            await self.run_due({each: s for each in tables if (s := self._time_s(each))})
+            await self.run_due(self._limits())
+
+    async def expire_now(self, name: str | None) -> None:
+        """Run a pass over the named table, or over all. Raises the error of a failed pass."""
+        for table, time_s in self._limits().items():
+            if name in (None, table.name):
+                async with self._lock:
+                    await self._run_pass(table, time_s)
 
     async def _older_than(self, table: GuardedInfo, time_s: int) -> Offset:
         log = self._log

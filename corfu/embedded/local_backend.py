@@ -28,7 +28,7 @@ from corfu.embedded.journal_writer import ENTRY_BYTES_TARGET, JournalWriter
 from corfu.embedded.reader import LocalReader
 from corfu.embedded.row_reader import RowReader
 from corfu.embedded.stream_changes import StreamChanges
-from corfu.errors import HasReadersError, UnavailableError, UnwrittenError
+from corfu.errors import CorfuError, HasReadersError, UnavailableError, UnwrittenError
 from corfu.formats.conditions import Condition, RowHashes
 from corfu.formats.filters import Filter
 from corfu.formats.labels import NewRecord
@@ -311,11 +311,16 @@ class LocalBackend(Backend):
         # The members' heartbeats also report what they have finished.
         await self._change("purge", self.coordinator.announce_purge(), deadline)
         purge_files = partial(self._writer.cleaner.purge, ids[0] if ids else None)
-        if self.has_expiring_rows:
-            if self._catalog.reserve.is_in_use:
-                # The disk is full, and the tombstones need room.
-                await self._change("purge", purge_files(), deadline)
-            await self._change("purge", self.start_expiry().run(is_forced=True), deadline)
+        try:
+            if self.has_expiring_rows:
+                if self._catalog.reserve.is_in_use:
+                    # The disk is full, and the tombstones need room.
+                    await self._change("purge", purge_files(), deadline)
+                await self._change("purge", self.start_expiry().expire_now(stream), deadline)
+        except CorfuError:
+            # A table whose rows cannot expire must not keep other deleted records in the files.
+            await self._change("purge", purge_files(), deadline)
+            raise
         await self._change("purge", purge_files(), deadline)
         await self._change("purge", self._purge_consumers(), deadline)
 

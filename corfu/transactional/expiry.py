@@ -59,29 +59,29 @@ class RowExpirer(abc.ABC):
     async def run_due(self, limits: Mapping[GuardedInfo, int]) -> None:
         """Run the passes that are due. `limits` has the seconds of all tables whose rows expire."""
         now = self._log.now
-        self._cursors = {table: self._cursors.get(table, table.start) for table in limits}
+        self._cursors = {table: at for table, at in self._cursors.items() if table in limits}
         self._due_at = {each: self._due_at.get(each, now()) for each in limits.items()}
         for table, time_s in limits.items():
             if (began := now()) < self._due_at[table, time_s]:
                 continue
             try:
-                with suppress(TableDroppedError):
-                    await self._run_pass(table, time_s)
+                await self._run_pass(table, time_s)
             except CorfuError as error:
                 self._warn(f"the rows of table {table.name} cannot expire yet: {error}")
             pause_s = max(_PAUSE_S_MIN, _PAUSE_FACTOR * (now() - began))
             self._due_at[table, time_s] = now() + min(pause_s, time_s / 10)
 
     async def _run_pass(self, table: GuardedInfo, time_s: int) -> None:
-        end = await self._older_than(table, time_s)
-        while self._cursors[table] < end:
-            rows = _OldRows(self._log, table, self._cursors[table])
-            cursor = await rows.collect(end)
-            while rows.keys:
-                if not await self._may_delete(table, time_s):
-                    return
-                await rows.delete_some()
-            self._cursors[table] = cursor
+        with suppress(TableDroppedError):
+            end = await self._older_than(table, time_s)
+            while (start := self._cursors.get(table, table.start)) < end:
+                rows = _OldRows(self._log, table, start)
+                cursor = await rows.collect(end)
+                while rows.keys:
+                    if not await self._may_delete(table, time_s):
+                        return
+                    await rows.delete_some()
+                self._cursors[table] = cursor
 
 
 class _OldRows:

@@ -225,6 +225,25 @@ async def test_embedded_purge_removes_the_rows_that_have_just_expired(folder, st
     assert b"secret" not in all_bytes(folder.disk)
 
 
+@embedded_test()
+async def test_embedded_purge_fails_only_for_a_table_whose_rows_cannot_expire(folder):
+    log = await folder.log()
+    table, other = log.table("t"), log.stream("other")
+    await table.retain(time=10)
+    await table.put("trimmed", "value")
+    await log.trim(corfu.LATEST, force=True)
+    await table.put("old", "value")
+    await asyncio.sleep(20)
+    await other.append(b"ada-secret", key="ada")
+    await other.erase_key("ada", purge=True)
+    await other.append(b"bob-secret")
+    await other.delete()
+    with pytest.raises(corfu.TrimmedError):
+        await log.purge()
+    assert b"ada-secret" not in all_bytes(folder.disk)
+    assert b"bob-secret" not in all_bytes(folder.disk)
+
+
 @pytest.mark.more
 @embedded_test()
 async def test_embedded_purge_frees_a_full_disk_before_it_expires_rows(folder):
