@@ -26,7 +26,7 @@ from corfu.messages import KEEP_FOREVER, QUEUE_GROUP_SUFFIX, Hold, HoldKind, Str
 from corfu.refusals import reader_refusal
 from corfu.types import Offset, StreamId
 
-_IS_TABLE = "the stream is a table, which keeps each row until that row is deleted"
+_IS_TABLE = "the stream is a table: delete its rows, or let them expire with Table.retain"
 
 
 class StreamChanges:

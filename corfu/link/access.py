@@ -125,7 +125,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.AllowMixedWriters: "appending",
     messages.KeepHistory: "keeping a history",
     messages.ReportHistoryGap: "marking a history as incomplete",
-    messages.CreateGuarded: "creating a guarded stream or table",
+    messages.CreateGuarded: "creating a table",
     messages.RelayAppendIf: "appending",
     messages.Write: "appending",
     messages.Fill: "filling",

@@ -356,7 +356,7 @@ class ChangeStream(DirectoryCommand, frozen=True):
         # Rule `whole-or-error`.
         is_table = is_table_stream(directory, change.stream)
         if is_table and not _is_allowed_for_table(directory, change):
-            return "the stream is a table, which keeps each row until that row is deleted"
+            return "the stream is a table: delete its rows, or let them expire with Table.retain"
         if old.version != change.based_on:
             is_done = (old.owner, old.policy) == (change.owner, change.policy)
             is_done &= old.start >= change.start and old.is_hidden >= change.hides
