@@ -641,8 +641,8 @@ class Log(abc.ABC):
                 await queue.run(send_mail, parallel=8)
 
         Each job goes to a worker that is waiting for one, whatever its key. Jobs may be finished in
-        any order, and each is delivered at least once. Retention waits for unfinished jobs, but
-        trims and compaction drop them, with a warning. Workers need a writer's key.
+        any order, and each is delivered at least once. Retention and trims keep unfinished jobs,
+        but forced trims and compaction drop them, with a warning. Workers need a writer's key.
 
         Args:
             queue: The queue's name. The first worker creates the queue.
